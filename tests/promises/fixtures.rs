@@ -111,7 +111,7 @@ impl ReleaseFixtures {
         for data in workers.iter().filter(|data| data.exists()) {
             reissue(
                 &ca,
-                &Identity::load_ignoring_expiry(data).expect("the worker's identity"),
+                &Identity::load_any_age(data).expect("the worker's identity"),
                 now,
             )
             .store(data)
@@ -121,7 +121,7 @@ impl ReleaseFixtures {
             let data = lab.data_path(MANAGER);
             reissue(
                 &ca,
-                &Identity::load_ignoring_expiry(&data).expect("the manager's identity"),
+                &Identity::load_any_age(&data).expect("the manager's identity"),
                 expired_from,
             )
             .store(&data)

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use cluster_client::view::NodeView;
-use cluster_client::{Client, Error};
+use cluster_client::{Client, Code, Error};
 use cluster_pb::types::v1 as pb;
 use cluster_values::constraint::MANAGER_CONSTRAINT;
 use cluster_wire::states::{HasState, NodeRole};
@@ -75,9 +75,12 @@ pub async fn check_role_constraint(
             .any(|constraint| constraint == MANAGER_CONSTRAINT)
     };
     let is_new = requires_manager(spec) && !before.is_some_and(requires_manager);
-    if !is_new
-        || WorkerHosts::from_nodes(client.all_nodes(false).await?).role_constraint(true).is_some()
-    {
+    if !is_new {
+        return Ok(());
+    }
+    let hosts = WorkerHosts::from_nodes(client.all_nodes(false).await?);
+    require_managers_of_0_3(client, MANAGER_CONSTRAINT)?;
+    if hosts.role_constraint(true).is_some() {
         return Ok(());
     }
     let message =
@@ -85,6 +88,15 @@ pub async fn check_role_constraint(
     Err(Error::usage(message).hint(
         "leave the constraint out, or choose workers with node.hostname==NAME or node.labels.zone==a",
     ))
+}
+
+/// Refuses a feature that managers before 0.3.0 would misread or apply only in part. The client must have had a response.
+pub fn require_managers_of_0_3(client: &Client, feature: &str) -> Result<(), Error> {
+    if client.queues_changes() {
+        return Ok(());
+    }
+    let error = Error::refused(format!("{feature} needs managers of 0.3.0 or later"));
+    Err(Error { code: Some(Code::OlderManager), ..error.hint(Code::OlderManager.hint()) })
 }
 
 /// Merges the two rows of each host that runs exactly one manager and one worker.

@@ -19,7 +19,7 @@ pub fn ms_to_nanos(ms: u64) -> i64 {
     i64::try_from(ms.saturating_mul(NANOS_PER_MS)).unwrap_or(i64::MAX)
 }
 
-/// Parses a Unix time, `DURATION_SECS` or `SECONDS.FRACTION`, into nanoseconds. Times before 1970, such as Go's zero time,
+/// Parses a Unix time, `SECONDS` or `SECONDS.FRACTION`, into nanoseconds. Times before 1970, such as Go's zero time,
 /// become 0.
 pub fn parse_unix_nanos(text: &str) -> Option<u64> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));

@@ -66,9 +66,9 @@ pub enum ContextError {
     #[error("the context {name} has the manager address {address:?}; expected HOST:PORT")]
     BadManager { name: String, address: String },
     #[error(
-        "the context {name} says cluster {declared}, but its certificate is for cluster {found}"
+        "the context {name} says cluster {stated}, but its certificate is for cluster {found}"
     )]
-    ClusterMismatch { name: String, declared: String, found: String },
+    OtherCluster { name: String, stated: String, found: String },
     #[error("the certificate and key in the context {name} are not usable")]
     Identity {
         name: String,
@@ -175,9 +175,9 @@ impl Context {
             Identity::new(self.chain_pem.clone(), self.key_pem.clone(), self.ca_pem.clone())
                 .map_err(|source| ContextError::Identity { name: self.name.clone(), source })?;
         if identity.cluster_id != self.cluster_id {
-            return Err(ContextError::ClusterMismatch {
+            return Err(ContextError::OtherCluster {
                 name: self.name.clone(),
-                declared: self.cluster_id.clone(),
+                stated: self.cluster_id.clone(),
                 found: identity.cluster_id,
             });
         }

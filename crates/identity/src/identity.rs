@@ -122,18 +122,18 @@ impl Identity {
 
     /// Loads the identity from `dir` and validates it, including its validity period.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
-        let identity = Self::load_ignoring_expiry(dir)?;
-        identity.check_validity_period(crate::now_unix())?;
+        let identity = Self::load_any_age(dir)?;
+        identity.check_dates(crate::now_unix())?;
         Ok(identity)
     }
 
     /// Like [`Identity::load`], but accepts an expired certificate. A manager needs this, because it can renew its own
     /// certificate.
-    pub fn load_ignoring_expiry(dir: &Path) -> Result<Self, IdentityError> {
+    pub fn load_any_age(dir: &Path) -> Result<Self, IdentityError> {
         Self::load_sealed(dir, |_| None)
     }
 
-    /// Like [`Identity::load_ignoring_expiry`], but decrypts a sealed key with `unseal`.
+    /// Like [`Identity::load_any_age`], but decrypts a sealed key with `unseal`.
     pub fn load_sealed(
         dir: &Path,
         unseal: impl FnOnce(&str) -> Option<String>,
@@ -237,7 +237,7 @@ impl Identity {
     }
 
     /// Returns whether the identity in `dir` trusts, or has ever trusted, the CA with this digest.
-    pub fn has_trusted_ca(&self, dir: &Path, digest: &CaDigest) -> bool {
+    pub fn knew_ca(&self, dir: &Path, digest: &CaDigest) -> bool {
         self.ca_history(&Self::path(dir)).contains(&digest.to_string())
     }
 
@@ -283,7 +283,7 @@ impl Identity {
         Ok(self.leaf()?.not_after)
     }
 
-    pub fn check_validity_period(&self, now: u64) -> Result<(), IdentityError> {
+    pub fn check_dates(&self, now: u64) -> Result<(), IdentityError> {
         let LeafCertificate { not_before, not_after, .. } = self.leaf()?;
         let node_id = self.node_id.clone();
         if now > not_after {

@@ -198,7 +198,7 @@ fn authority(head: &Parts) -> Result<HeaderValue, LocalReply> {
         (Some(target), _) => HeaderValue::from_str(target)
             .map_err(|_| LocalReply::bad_request("The host is not a valid name.")),
         (None, Some(host_header)) => Ok(host_header.clone()),
-        // Load balancer health checks send HTTP/1.0 requests without `RequestHost`.
+        // Load balancer health checks send HTTP/1.0 requests without `Host`.
         (None, None) if head.version == Version::HTTP_10 => {
             Ok(HeaderValue::from_static("unknown.invalid"))
         }

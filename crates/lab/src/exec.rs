@@ -117,7 +117,7 @@ fn node_setup(state: &LabState, cgroups: &CgroupHierarchy, node: &LabNode) -> Re
         .join_namespace(&namespace("mnt"), CloneFlags::CLONE_NEWNS)
 }
 
-/// Returns a `LIBRARY_PATH` that starts with `bin_dir`, so that `lab exec client -- clusterctl` runs this lab's binary.
+/// Returns a `PATH` that starts with `bin_dir`, so that `lab exec client -- clusterctl` runs this lab's binary.
 fn search_path(bin_dir: &Path) -> OsString {
     let mut path = bin_dir.as_os_str().to_owned();
     path.push(":");

@@ -103,10 +103,16 @@ pub fn loaded_digest(images: &dyn ImageProvider, container: &ContainerSpec) -> O
 }
 
 /// Classifies a failed pull. `local_digest` identifies the image that was loaded on this node under the same name.
-pub fn pull_failure(container: &ContainerSpec, local_digest: Option<&String>) -> FailureReason {
+pub fn pull_failure(
+    container: &ContainerSpec,
+    local_digest: Option<&String>,
+    error: &cluster_image::ImageError,
+) -> Option<FailureReason> {
     match (container.options.image_digest.as_ref(), local_digest) {
-        (Some(pinned), Some(local)) if pinned != local => FailureReason::ImageMismatch,
-        _ => FailureReason::PullFailed,
+        // The pull worked, so loading the image from an archive would not help.
+        _ if matches!(error, cluster_image::ImageError::WrongPlatform { .. }) => None,
+        (Some(pinned), Some(local)) if pinned != local => Some(FailureReason::ImageMismatch),
+        _ => Some(FailureReason::PullFailed),
     }
 }
 

@@ -16,10 +16,10 @@ use crate::scratch;
 pub fn identity(data: &[u8]) {
     let temp = scratch::temp_dir();
     fs::write(Identity::path(temp.path()), data).expect("the input is written");
-    if let Ok(identity) = Identity::load_ignoring_expiry(temp.path()) {
-        let _ = identity.check_validity_period(1_700_000_000);
+    if let Ok(identity) = Identity::load_any_age(temp.path()) {
+        let _ = identity.check_dates(1_700_000_000);
         identity.store(temp.path()).expect("a loaded identity can be stored");
-        Identity::load_ignoring_expiry(temp.path()).expect("a stored identity loads");
+        Identity::load_any_age(temp.path()).expect("a stored identity loads");
     }
     let path = temp.path().join("context.json");
     fs::write(&path, data).expect("the input is written");

@@ -36,7 +36,7 @@ pub(crate) fn render(command: &Command, unit: &str) -> String {
     write_comment(
         &mut text,
         "How much is logged: error, warn, info (as without it), debug, or a filter such as \
-         warn,cluster_worker=debug",
+         warn,cluster_worker=debug,cluster_volume=debug",
     );
     text.push_str("#RUST_LOG=\n");
     text

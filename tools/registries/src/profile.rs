@@ -108,7 +108,7 @@ pub(crate) enum RegistryQuirk {
     LowercaseHeaders,
     /// Rejects a token request with a `service` parameter, even an empty one.
     NoService,
-    /// Redirects with a `VolumeLocation` that has no host.
+    /// Redirects with a `Location` that has no host.
     RelativeRedirect,
     /// Returns 404 for private images if the request has no login.
     HidesPrivate,

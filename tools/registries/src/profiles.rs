@@ -1,7 +1,7 @@
 //! The table of profiles: first real registries, then individual quirks that real registries have.
 //!
 //! Its strings use placeholders: `REALM` is the URL of the token server, `SCOPE` is the parameter with the requested
-//! permissions, `NAME` is a repository, and `STATIC_TOKEN` is a token.
+//! permissions, `NAME` is a repository, and `TOKEN` is a token.
 
 use crate::profile::LoginKind::{Anonymous, ExpiredPassword, IdentityToken, User, WrongPassword};
 use crate::profile::PullOutcome::{Failed, NotFound, Pulled, RateLimited, Unauthorized};

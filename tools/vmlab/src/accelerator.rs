@@ -17,7 +17,7 @@ use crate::error::{Result, VmLabError};
 /// Timeout of the test boot. With working KVM, the kernel boots in about a second.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(8);
 /// The message that the kernel logs when it starts init.
-const INIT_MESSAGE: &str = "Run /init process";
+const INIT_MESSAGE: &str = "Run /init as init process";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -1,12 +1,13 @@
 //! `cargo xtask tidy`: checks the project conventions that no lint covers.
 //!
 //! `layers` checks the dependencies between our crates and the forbidden dependencies of the pure crates, `files`
-//! checks the source files, and `links` checks the manual. `verify` and `test` also run these checks. The layer and
-//! link checks are unit tests of this crate too, so a violation fails any test run.
+//! checks the source files, `vocabulary` their comments, and `links` the manual. `verify` and `test` also run these
+//! checks. The layer and link checks are unit tests of this crate too, so a violation fails any test run.
 
 mod files;
 mod layers;
 mod links;
+mod vocabulary;
 
 use anyhow::{Result, bail};
 
@@ -34,6 +35,7 @@ fn check(print_warnings: bool) -> Result<()> {
     layers::check(&metadata, &mut findings);
     files::check(&metadata, &mut findings)?;
     links::check(&metadata, &mut findings)?;
+    vocabulary::check(&metadata, &mut findings)?;
     for warning in findings.warnings.iter().filter(|_| print_warnings) {
         eprintln!("warning: {warning}");
     }

@@ -53,7 +53,7 @@ fn wait_response(name: &str, exit_code: Option<i32>) -> Value {
         Some(code) => json!({ "StatusCode": code }),
         None => {
             let message =
-                format!("No such container: {name} has wait_for_exit without an exit code");
+                format!("No such container: {name} has ended without an exit code");
             json!({ "StatusCode": -1, "Error": { "Message": message } })
         }
     }

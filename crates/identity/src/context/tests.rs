@@ -63,7 +63,7 @@ fn each_invalid_file_has_a_specific_error() {
     ));
     assert!(matches!(
         load_modified(|v| v["cluster_id"] = "clustertwo".into()),
-        ContextError::ClusterMismatch { .. }
+        ContextError::OtherCluster { .. }
     ));
     assert!(matches!(load_modified(|v| v["key"] = "".into()), ContextError::Identity { .. }));
     for address in ["", "127.0.0.1", "127.0.0.1:0", "127.0.0.1:70000", "a b:1", "http://x:1", ":1"]

@@ -126,7 +126,7 @@ fn validity_period_is_checked_by_default() {
     let (dir, _) = store_in_temp_dir(&member_signed_ago(&ca, Role::Manager, "node1", 3 * DAY));
     let error = Identity::load(dir.path()).unwrap_err();
     assert!(matches!(error, IdentityError::Expired { .. }), "{error:?}");
-    assert_eq!(Identity::load_ignoring_expiry(dir.path()).unwrap().node_id, "node1");
+    assert_eq!(Identity::load_any_age(dir.path()).unwrap().node_id, "node1");
 
     let (dir, _) = store_in_temp_dir(&member_signed_ahead(&ca, Role::Manager, "node1", 2 * DAY));
     let error = Identity::load(dir.path()).unwrap_err();

@@ -96,7 +96,7 @@ impl RequestFailure {
 }
 
 /// Parses the `Retry-After` header, which holds seconds or a date (RFC 9110, 10.2.3). A date is compared with the
-/// server's `ManagerClock` header if there is one, and otherwise with `now`.
+/// server's `Date` header if there is one, and otherwise with `now`.
 fn parse_retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let date = |text: &str| httpdate::parse_http_date(text.trim()).ok();

@@ -5,7 +5,7 @@ pub const HELPER_COMMAND: &str = "__import";
 pub const WAIT: &str = "wait";
 /// Subcommand `print FILE`: prints the file's length as eight big-endian bytes, followed by its content.
 pub const PRINT: &str = "print";
-/// Subcommand `mirror FROM TO MILLISECONDS [EXCLUDED…]`: makes `DESTINATION_DIR` identical to `SOURCE_DIR`, except for the excluded files,
+/// Subcommand `mirror FROM TO MILLISECONDS [EXCLUDED…]`: makes `TO` identical to `FROM`, except for the excluded files,
 /// whose paths are relative. It backs up files that changed within the last `MILLISECONDS`. It prints a summary, and
 /// then a line for each backup directory.
 pub const MIRROR: &str = "mirror";

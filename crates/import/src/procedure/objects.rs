@@ -90,7 +90,7 @@ pub async fn ensure_copyable(
                 let message =
                     format!("the cluster has a {kind_name} `{name}`, which is not Docker's");
                 return Err(Error::refused(message).hint(format!(
-                    "`--use-existing {name}` uses it is; after `clusterctl {kind_name} rm {name}`, Docker's is copied"
+                    "`--use-existing {name}` uses it as it is; after `clusterctl {kind_name} rm {name}`, Docker's is copied"
                 )));
             }
         }

@@ -38,7 +38,7 @@ pub fn response(error: &hyper::Error, head: &[u8]) -> String {
     )
 }
 
-/// Logs and counts a rejected request. `head` is the captured prefix of the request. If it has no `RequestHost` header, the
+/// Logs and counts a rejected request. `head` is the captured prefix of the request. If it has no `Host` header, the
 /// log line is attributed to the TLS server name.
 pub fn log(client: &ClientConnection, head: &[u8], status: StatusCode, reason: &str) {
     client.shared.unrouted.record(status.as_u16());

@@ -35,7 +35,7 @@ async fn get_security(cluster: &TestCluster, manager: usize) -> control::GetSecu
 
 /// Loads a manager's identity from disk.
 fn stored_identity(cluster: &TestCluster, manager: usize) -> Identity {
-    Identity::load_ignoring_expiry(&cluster.managers[manager].data_dir).unwrap()
+    Identity::load_any_age(&cluster.managers[manager].data_dir).unwrap()
 }
 
 fn to_identity(response: RenewResponse, key: KeyAndCsr) -> Identity {

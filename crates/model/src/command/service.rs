@@ -78,6 +78,7 @@ pub struct NewContent {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum ServiceChange {
     Create {
         id: ServiceId,

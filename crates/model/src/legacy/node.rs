@@ -36,9 +36,11 @@ pub(crate) fn serialize<T: Borrow<NodeDescription>, S: Serializer>(
         (ENCRYPTION, encryption),
         (LACKS_BTRFS, std::mem::take(&mut worker.lacks_btrfs).then(|| "1".to_owned())),
     ];
-    description
-        .labels
-        .extend(labels.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
+    for (name, value) in labels {
+        // A label of this name that a user gave the worker must not be read back as a capability.
+        description.labels.remove(name);
+        description.labels.extend(value.map(|value| (name.to_owned(), value)));
+    }
     description.serialize(serializer)
 }
 

@@ -305,7 +305,7 @@ impl State {
     /// Returns a copy that is encoded in the oldest format that can hold it, for the snapshots of older clients.
     ///
     /// The client of 0.2.0 discards a snapshot that it cannot decode, so the events are left out if it can read all the
-    /// rest. The copy loses no typed condition of a task, because the reader derives them from the messages again.
+    /// rest. The old formats have no typed conditions, so their reader approximates them from the tasks' messages.
     pub fn for_older_clients(&self) -> State {
         let mut state = self.clone();
         state.tables.version = ClusterVersion::default();

@@ -84,7 +84,7 @@ async fn first_response(
         match timeout_at(step_deadline, pending.next()).await {
             // Like libc, try the next server: it may succeed where this server failed.
             Ok(Some(Ok(response))) if is_server_failure(&response) => {
-                drop(failure.get_or_insert(response))
+                failure.get_or_insert(response);
             }
             Ok(Some(Ok(response))) => return Some(response),
             Ok(None) => return failure,

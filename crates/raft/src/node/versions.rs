@@ -16,6 +16,11 @@ impl RaftNode {
             return Ok(());
         }
         let mut members = self.members();
+        // Every supported release reads the old format, so only a manager that is known to be even older prevents it.
+        members.retain(|member| {
+            needed >= ClusterVersion::V0_4
+                || self.peer_versions().reported_version(member.id).is_some()
+        });
         members.sort_by_key(|member| member.id);
         members
             .into_iter()

@@ -2,7 +2,7 @@
 //!
 //! | path | contents |
 //! | --- | --- |
-//! | `LOCK_FILE` | locked by the process that uses the directory |
+//! | `LOCK` | locked by the process that uses the directory |
 //! | `worker.sock` | the socket through which `cluster-worker image …` reaches the running worker |
 //! | `identity.json` | key, certificate, CA |
 //! | `member.json` | node name, boot counter, known managers |

@@ -6,6 +6,8 @@
 use std::path::Path;
 
 use cluster_model::StatusReport;
+use cluster_model::legacy::messages;
+use cluster_model::task::{StatusConditions, FailureReason};
 use serde::{Deserialize, Serialize};
 
 use crate::node::atomic_file;
@@ -34,7 +36,7 @@ pub struct TaskRecord {
     pub doom: Option<String>,
     /// The typed cause for which this worker stops or rejects the task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failure: Option<cluster_model::task::FailureReason>,
+    pub failure: Option<FailureReason>,
     /// The task is being terminated because this node is cut off from the managers, which is not a failure of the task.
     #[serde(default)]
     pub cut_off: bool,
@@ -71,7 +73,7 @@ impl TaskRecord {
         let path = dir.join(FILE_NAME);
         match atomic_file::read(&path) {
             Ok(Some(bytes)) => match serde_json::from_slice::<RecordFile<Self>>(&bytes) {
-                Ok(stored) if stored.version <= FORMAT_VERSION => stored.record,
+                Ok(stored) if stored.version <= FORMAT_VERSION => stored.record.with_conditions(),
                 Ok(RecordFile { version, .. }) => {
                     tracing::error!(path = %path.display(), version, known = FORMAT_VERSION,
                         "the task record has a newer format version; start the newer cluster-worker");
@@ -88,6 +90,18 @@ impl TaskRecord {
                 Self::default()
             }
         }
+    }
+
+    /// Derives the typed causes that a record of 0.3.0 has only in its texts.
+    fn with_conditions(mut self) -> Self {
+        self.failure = self.failure.or(messages::conditions(None, self.doom.as_deref()).failure);
+        if let Some(report) =
+            self.ended.as_mut().filter(|report| report.conditions == StatusConditions::NONE)
+        {
+            report.conditions =
+                messages::conditions(report.message.as_deref(), report.error.as_deref());
+        }
+        self
     }
 
     pub fn store(&self, dir: &Path) -> Result<(), atomic_file::FileError> {

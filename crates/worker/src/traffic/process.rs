@@ -99,7 +99,7 @@ impl CompanionService<TrafficKind> for TrafficService {
         settings: &TrafficSettings,
         inherited: Option<Vec<TcpListener>>,
     ) -> anyhow::Result<Self> {
-        let tls = TlsIdentity::new(Identity::load_ignoring_expiry(&settings.identity)?)?;
+        let tls = TlsIdentity::new(Identity::load_any_age(&settings.identity)?)?;
         let node_id = tls.identity().node_id.clone();
         let mut config = MeshConfig::new(node_id, settings.mesh);
         let metrics = config.metrics.clone();
@@ -223,7 +223,7 @@ async fn watch_identity(tls: TlsIdentity, dir: PathBuf) {
             continue;
         }
         last = modified;
-        let failure = match Identity::load_ignoring_expiry(&dir) {
+        let failure = match Identity::load_any_age(&dir) {
             Ok(identity) => tls.replace(identity).err().map(|error| error_chain(&error)),
             Err(error) => Some(error_chain(&error)),
         };

@@ -153,7 +153,7 @@ async fn ca_rotation_is_confirmed_while_tasks_keep_running() {
     assert_eq!(manager.confirmed_cas(), [digests]);
     let stored = Identity::load(host.dir.path()).unwrap();
     assert!(
-        stored.has_trusted_ca(host.dir.path(), &before[0]),
+        stored.knew_ca(host.dir.path(), &before[0]),
         "tokens of the old CA are still recognized"
     );
     // A removed node is denied from then on.

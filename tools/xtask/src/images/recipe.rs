@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The definition of one image. Each list of steps becomes one layer on top of the base, like a `RUN` or `MOV_REG`
+/// The definition of one image. Each list of steps becomes one layer on top of the base, like a `RUN` or `COPY`
 /// instruction.
 #[derive(Debug)]
 pub struct ImageRecipe {

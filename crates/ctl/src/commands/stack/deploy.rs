@@ -84,6 +84,7 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     }
     let mut client = invocation.client()?;
     let mut cluster = ClusterObjects::read(&mut client, false).await?;
+    crate::hosts::require_managers_of_0_3(&client, "`stack deploy`")?;
     project.prunes = args.prune;
     project.set_cluster_objects(&cluster);
     project.check_writable_secrets(&mut client).await?;

@@ -41,7 +41,7 @@ pub fn reject_conflicts(stack: &Stack, cluster: &ClusterObjects) -> Result<(), E
                 "{location}: the cluster has a {kind} `{name}`, which this stack did not make"
             );
             return Err(Error::refused(message)
-                .hint(format!("`external: true` uses it is; else give the {kind} another name")));
+                .hint(format!("`external: true` uses it as it is; else give the {kind} another name")));
         }
         if existing.template != file.template {
             let message = format!(

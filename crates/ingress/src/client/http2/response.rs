@@ -113,7 +113,7 @@ async fn send_body(stream: &mut SendStream<Bytes>, body: &mut ResponseBody) -> O
     }
 }
 
-/// Returns the value of the `ManagerClock` header, which each thread formats at most once per second.
+/// Returns the value of the `Date` header, which each thread formats at most once per second.
 fn current_date() -> HeaderValue {
     thread_local! {
         static CACHE: RefCell<(u64, HeaderValue)> = const { RefCell::new((u64::MAX, HeaderValue::from_static(""))) };

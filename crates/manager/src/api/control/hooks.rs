@@ -20,8 +20,7 @@ pub async fn set_hook(
     let service = lookup::service(&view.state, &request.service)?;
     let name = &service.spec.name;
     let before = service.routed.as_ref().and_then(|routed| routed.hook_digest.clone());
-    let reject =
-        |message: String| Err(ApiError::new(Code::NotNow, message).about_service().about_service());
+    let reject = |message: String| Err(ApiError::new(Code::NotNow, message).about_service());
     let (url, digest) = match origin(service) {
         _ if request.remove && before.is_none() => return Ok(pb::SetHookResponse::default()),
         _ if request.remove => (String::new(), None),

@@ -261,7 +261,7 @@ fn reject_if_in_use(state: &State, image: &str) -> Result<(), ApiError> {
         let message = format!(
             "service {name} {reason}: remove the service first, or take the image from a single node with --node"
         );
-        Err(ApiError::new(Code::NotNow, message).about_service().about_service())
+        Err(ApiError::new(Code::NotNow, message).about_service())
     };
     let services = || state.services().filter(|service| !service.removed);
     if let Some(service) = services().find(|service| uses(service, service.revision)) {
@@ -276,7 +276,7 @@ fn reject_if_in_use(state: &State, image: &str) -> Result<(), ApiError> {
              or take the image from a single node with --node",
             queued.name()
         );
-        return Err(ApiError::new(Code::NotNow, message).about_service().about_service());
+        return Err(ApiError::new(Code::NotNow, message).about_service());
     }
     let needs_for_rollback =
         |service: &&Service| service.revisions.keys().any(|revision| uses(service, *revision));

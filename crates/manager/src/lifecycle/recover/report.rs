@@ -38,7 +38,7 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
             let age = unix_time_ms().saturating_sub(*created_at_ms);
             line(
                 "from",
-                &format!("a snapshot that version {program} wrote {} ago", duration::rounded(age)),
+                &format!("a snapshot that version {program} wrote {} ago", format_age(age)),
             );
         }
     }
@@ -145,7 +145,7 @@ pub fn backup_summary(source: &RecoverySource, recovered: &State) -> String {
     for other in &source.backup_inputs.other_writers {
         lines.push(format!(
             "An earlier or second cluster stored its last state there {} ago; --state-id {} takes that one.",
-            duration::rounded(unix_time_ms().saturating_sub(other.at_ms)),
+            format_age(unix_time_ms().saturating_sub(other.at_ms)),
             other.id
         ));
     }
@@ -177,7 +177,7 @@ fn part_outcome(part: &Part) -> String {
         return format!("comes back from backup {id} of {volume}/{part}");
     }
     let newest = part.backups.last.as_ref().map(|last| {
-        let age = duration::rounded(unix_time_ms().saturating_sub(last.at_ms));
+        let age = format_age(unix_time_ms().saturating_sub(last.at_ms));
         (last.method, format!("{} ({}, {age} old)", last.id, last.method.name()))
     });
     match (part.restore.is_some(), newest) {
@@ -228,4 +228,9 @@ pub fn next_steps(cli: &RecoverArgs, source: &RecoverySource) -> String {
         address = source.manager.address,
         name = source.manager.name,
     )
+}
+
+/// Formats an age to the second, because operators judge their loss of data by it.
+fn format_age(ms: u64) -> String {
+    duration::exact(ms - ms % 1000)
 }

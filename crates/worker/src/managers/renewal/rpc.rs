@@ -92,7 +92,7 @@ fn install_certificate(
 pub(super) fn check_clocks(identity: &Identity, now: u64) -> anyhow::Result<()> {
     let issued_at = identity.leaf()?.issued_at();
     let direction = if now > issued_at { "ahead of" } else { "behind" };
-    identity.check_validity_period(now).with_context(|| {
+    identity.check_dates(now).with_context(|| {
         format!(
             "this machine's clock is {} s {direction} the manager's, so the present certificate is kept",
             now.abs_diff(issued_at)

@@ -54,10 +54,10 @@ impl TaskSupervisor {
                 Some(Err(error)) => {
                     let container = &assignment.spec.container;
                     let local_image = images::loaded_digest(&*self.node.drivers.images, container);
-                    let failure = images::pull_failure(container, local_image.as_ref());
+                    let failure = images::pull_failure(container, local_image.as_ref(), &error);
                     let reason = images::explain_pull_failure(container, local_image, &error);
                     let Some(delay) = attempts.next_delay(&error) else {
-                        self.record.failure = Some(failure);
+                        self.record.failure = failure;
                         return self.reject_with_reason(reason, &error).await;
                     };
                     let reason = Some(reason);
@@ -344,11 +344,11 @@ impl TaskSupervisor {
         if ports.is_empty() {
             return Ok(());
         }
-        let to_host_port = |to_host_port: &PortSpec| HostPort {
-            published: to_host_port.published,
-            target: to_host_port.target,
-            protocol: mesh_protocol(to_host_port.protocol),
-            source: mesh_source(to_host_port.source),
+        let to_host_port = |port: &PortSpec| HostPort {
+            published: port.published,
+            target: port.target,
+            protocol: mesh_protocol(port.protocol),
+            source: mesh_source(port.source),
         };
         let ports: Vec<HostPort> = ports.iter().map(to_host_port).collect();
         self.node.drivers.balancers.open_host_ports(self.id.as_str(), &ports, keep_retrying).await

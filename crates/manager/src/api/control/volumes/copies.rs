@@ -61,8 +61,7 @@ pub async fn roll_back_data(
     let view = context.read(false).await?;
     let service =
         view.state.service(id).ok_or_else(|| ApiError::not_found("service", &request.id))?;
-    let not_now =
-        |reason: String| ApiError::new(Code::NotNow, reason).about_service().about_service();
+    let not_now = |reason: String| ApiError::new(Code::NotNow, reason).about_service();
     // After an automatic rollback, the service has no previous revision, and only the data remains to be rolled back.
     let last_rollback =
         service.rollout.as_ref().filter(|rollout| rollout.kind == RolloutKind::Rollback);
