@@ -24,7 +24,7 @@ use cluster_model::{ClusterVersion, State};
 use serde::{Deserialize, Serialize};
 
 use blocks::{BlockReader, BlockWriter};
-use hash::HashWriter;
+use hash::HashingStream;
 pub use hash::state_hash;
 
 const MAGIC: &[u8; 8] = b"CLUSTSNP";
@@ -168,7 +168,7 @@ pub fn read(input: impl Read) -> Result<(ArchiveHeader, State), ArchiveError> {
 /// Verifies a file like [`read`] but without decoding the state, so it also works for states that a newer binary wrote.
 pub fn check(input: impl Read) -> Result<ArchiveHeader, ArchiveError> {
     let hash = |blocks: &mut BlockReader<_>| {
-        let mut decompressed = HashWriter::new(zstd::Decoder::new(blocks).map_err(read_error)?);
+        let mut decompressed = HashingStream::new(zstd::Decoder::new(blocks).map_err(read_error)?);
         io::copy(&mut decompressed, &mut io::sink()).map_err(read_error)?;
         Ok((decompressed.finish(), ()))
     };
@@ -201,9 +201,7 @@ impl From<blocks::BlockError> for ArchiveError {
         match error {
             blocks::BlockError::Io(source) => read_error(source),
             blocks::BlockError::Truncated { offset } => Self::Truncated { offset },
-            blocks::BlockError::Corrupt { offset, reason: what } => {
-                Self::Corrupt { offset, reason: what }
-            }
+            blocks::BlockError::Corrupt { offset, reason } => Self::Corrupt { offset, reason },
         }
     }
 }
@@ -255,7 +253,7 @@ fn parse_header(input: &mut impl Read) -> Result<(ArchiveHeader, u64), ArchiveEr
 
 /// Returns the state and the hash of its bytes. A later release may encode the same state differently.
 fn decode<R: Read>(blocks: &mut BlockReader<R>) -> Result<(String, State), ArchiveError> {
-    let decompressed = HashWriter::new(zstd::Decoder::new(blocks).map_err(read_error)?);
+    let decompressed = HashingStream::new(zstd::Decoder::new(blocks).map_err(read_error)?);
     let mut decompressed = BufReader::with_capacity(CODEC_BUFFER_BYTES, decompressed);
     let state = format::decode_state(&mut decompressed).map_err(|error| match error {
         FormatError::Newer(found) => ArchiveError::UnsupportedFormat {

@@ -1,8 +1,8 @@
 //! The connection to a cluster. It uses the first manager that responds, and fails over to the next.
 //!
-//! *Flow.* The context's managers are dialled in order, and the next attempt starts as soon as the previous one fails
-//! or is slow. The first manager whose certificate and first bytes are valid is used. Each response carries the
-//! managers' addresses; nothing else is persisted between processes.
+//! *Flow.* A context holds the managers' addresses and the user's certificate. Its managers are dialled in order, and
+//! the next attempt starts as soon as the previous one fails or is slow. The first manager whose certificate and first
+//! bytes are valid is used. Each response carries the managers' addresses; nothing else is persisted between processes.
 //!
 //! *Guarantees.* A request is retried on another manager only if it certainly had no effect. A write whose outcome is
 //! unknown is reported as such. A field is never sent to an older manager that would ignore it.

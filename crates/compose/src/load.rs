@@ -61,7 +61,7 @@ pub fn load(
     let mut root: Option<YamlNode> = None;
     for source in sources {
         let file = FileInfo { name: source.name.as_str().into(), dir: String::new(), depth: 0 };
-        let overlay = loader.file(&source.text, &file, context.variables)?;
+        let overlay = loader.load_file(&source.text, &file, context.variables)?;
         match &mut root {
             Some(root) => merge(root, overlay),
             None => root = Some(overlay),
@@ -99,7 +99,7 @@ impl FileInfo {
 }
 
 impl ProjectLoader<'_> {
-    fn file(
+    fn load_file(
         &mut self,
         text: &str,
         file: &FileInfo,
@@ -253,7 +253,7 @@ impl ProjectLoader<'_> {
                     }
                     // The base service may come from an `include` of that file.
                     None => {
-                        let other = self.file(&text, &file, lookup)?;
+                        let other = self.load_file(&text, &file, lookup)?;
                         let services = other.map().and_then(|root| root.get("services")?.map());
                         services
                             .and_then(|services| services.get(base_name))
@@ -311,7 +311,7 @@ impl ProjectLoader<'_> {
                     lookup(name).or_else(from_file)
                 };
                 let text = self.read_nested(node, &other)?;
-                let overlay = self.file(&text, &other, &combined)?;
+                let overlay = self.load_file(&text, &other, &combined)?;
                 match &mut included {
                     Some(included) => merge(included, overlay),
                     None => included = Some(overlay),

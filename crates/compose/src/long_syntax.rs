@@ -64,8 +64,8 @@ fn entries(node: &mut YamlNode) -> Result<Vec<(&str, &mut YamlNode)>, ComposeErr
     }
 }
 
-fn expand_service(expand_service: &mut YamlMap) -> Result<(), ComposeError> {
-    for (key, node) in expand_service.iter_mut() {
+fn expand_service(service: &mut YamlMap) -> Result<(), ComposeError> {
+    for (key, node) in service.iter_mut() {
         match key {
             "environment" | "labels" | "annotations" | "sysctls" => expand_pairs(node)?,
             "deploy" | "build" => {

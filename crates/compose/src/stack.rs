@@ -58,7 +58,7 @@ const PRIVILEGED_CONSTRAINT: &str = "engine.labels.privileged exists";
 #[derive(Debug)]
 pub struct Stack {
     pub name: String,
-    /// The services (the stack's members), in dependency order.
+    /// The services, in dependency order. The code calls a service of the stack a `member`.
     pub services: Vec<StackService>,
     pub networks: Vec<CreateNetworkRequest>,
     pub files: Vec<StoredFile>,
@@ -238,11 +238,11 @@ pub fn read(root: &YamlNode, context: &StackContext<'_>) -> Result<Stack, Compos
     if !translation.replaced.is_empty() {
         match read_excluding(root, context, &translation.replaced) {
             Ok(reduced) => stack = reduced,
-            Err(ComposeError { location: place, .. }) => {
+            Err(ComposeError { location, .. }) => {
                 let message =
                     "needs the file's own Traefik, so that stays, and its labels make no routes";
                 translation = traefik::no_routes(StackNotice {
-                    location: place.to_string(),
+                    location: location.to_string(),
                     message: message.into(),
                 });
             }

@@ -6,6 +6,8 @@
 //!
 //! *Guarantees.* The wait never continues indefinitely without progress: a slot that is stalled for the stall timeout,
 //! or that failed [`FAILURES_MAX`] times, ends it with the reason.
+//!
+//! A *slot* is one replica of a service, which successive tasks fill.
 
 pub mod render;
 mod rollout;

@@ -83,10 +83,8 @@ fn collect_fields<'a>(nodes: &'a [TemplateNode], names: &mut Vec<&'a str>) {
         let (pipeline, inner): (&Pipeline, [&[TemplateNode]; 2]) = match node {
             TemplateNode::Text(_) => continue,
             TemplateNode::Print(pipeline) => (pipeline, [&[], &[]]),
-            TemplateNode::If { condition: on, then, otherwise } => (on, [then, otherwise]),
-            TemplateNode::Range { collection: over, body: each, otherwise } => {
-                (over, [each, otherwise])
-            }
+            TemplateNode::If { condition, then, otherwise } => (condition, [then, otherwise]),
+            TemplateNode::Range { collection, body, otherwise } => (collection, [body, otherwise]),
         };
         for operand in pipeline.iter().flat_map(|call| &call.operands) {
             if let Operand::Field(path) = operand {

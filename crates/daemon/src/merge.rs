@@ -43,7 +43,7 @@ struct MergeState<T> {
     key: fn(&T) -> u64,
     idle_timeout: Option<Duration>,
     wait_left: Duration,
-    /// The buffered next item of each stream, and whether that stream is marked idle.
+    /// The buffered next item of each stream, and whether that stream is marked idle, by sort key and stream index.
     heads: BTreeMap<(u64, usize), (T, IndexedStream<T>, bool)>,
     /// The reads that must finish before an item is returned.
     awaited: FuturesUnordered<PendingRead<T>>,

@@ -1,5 +1,6 @@
-//! Logs each panic exactly once. The panic of a supervised task is logged by its scope, with the location that the
-//! panic hook saved. The hook logs all other panics. Every panic is also appended to the node's panic record.
+//! Logs each panic exactly once. The panic of a supervised task is logged by the `Scope` that supervises it, with the
+//! location that the panic hook saved. The hook logs all other panics. Every panic is also appended to the node's panic
+//! record, a file in its data directory.
 
 mod record;
 

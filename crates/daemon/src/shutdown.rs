@@ -57,16 +57,17 @@ impl SignalListener {
 
 #[cfg(test)]
 mod tests {
-    use nix::sys::signal::{Signal as Sent, raise};
+    use nix::sys::signal::{Signal as NixSignal, raise};
 
     use super::*;
 
     #[tokio::test]
     async fn signals_raised_before_recv_are_delivered() {
         let mut signals = SignalListener::listen().unwrap();
-        for (sent, expected) in
-            [(Sent::SIGTERM, ShutdownSignal::Terminate), (Sent::SIGINT, ShutdownSignal::Interrupt)]
-        {
+        for (sent, expected) in [
+            (NixSignal::SIGTERM, ShutdownSignal::Terminate),
+            (NixSignal::SIGINT, ShutdownSignal::Interrupt),
+        ] {
             raise(sent).unwrap();
             let hang_timeout = std::time::Duration::from_secs(60);
             let received = tokio::time::timeout(hang_timeout, signals.recv()).await.unwrap();

@@ -1,5 +1,5 @@
-//! Secret and config endpoints. Docker's secrets and configs are immutable; ours are versioned, and clients see the
-//! latest version.
+//! Secret and config endpoints. The cluster API calls both kinds of object "files". Docker's secrets and configs are
+//! immutable; ours are versioned, and clients see the latest version.
 
 mod private;
 

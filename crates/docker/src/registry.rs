@@ -17,8 +17,8 @@ use crate::reply::{self, Reply};
 use crate::route::routes;
 
 routes! {
-    // This needs `manage` because it makes workers contact any host and uses the cluster's registry logins. Clients
-    // need it only to create or update a service.
+    // This route requires the scope `manage`, because it makes workers contact any host and uses the cluster's registry
+    // logins. Clients call it only to create or update a service.
     GET "/distribution/{}/json" Manage => distribution;
     POST "/auth" Manage => auth;
 }

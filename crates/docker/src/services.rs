@@ -98,8 +98,8 @@ fn generate_name() -> String {
     format!("service-{:08x}", RandomState::new().hash_one(()) >> 32)
 }
 
-/// Stores the request's registry credentials. If a new image is pinned to the digest that its tag currently resolves
-/// to, the digest is stored separately from the name; otherwise deploy hooks could never resolve the tag again.
+/// Stores the request's registry credentials, and splits a new image of the form `NAME:TAG@DIGEST` if its tag currently
+/// resolves to that digest. With the digest in the name, deploy hooks could never resolve the tag again.
 async fn prepare_image(
     ctx: &RequestContext,
     prepared: &mut PreparedSpec,
@@ -168,13 +168,13 @@ async fn submit_update(
     service: &Service,
     prepared: PreparedSpec,
 ) -> Result<Vec<String>, DockerError> {
-    let PreparedSpec { spec, mut warnings, resolve_tag: looks_up_tag } = prepared;
+    let PreparedSpec { spec, mut warnings, resolve_tag } = prepared;
     let request = pb::UpdateServiceRequest {
         id: service.id.clone(),
         version: service.version,
         spec: Some(spec),
-        look_up_tag: looks_up_tag,
-        keep_tag: ctx.version >= CLIENT_PINNING_MIN_VERSION && !looks_up_tag,
+        look_up_tag: resolve_tag,
+        keep_tag: ctx.version >= CLIENT_PINNING_MIN_VERSION && !resolve_tag,
         ..Default::default()
     };
     let updated = ctx.control.update_service(request).await.map_err(spec::to_docker_error)?;

@@ -166,11 +166,8 @@ pub fn cidr(address: &pb::NetworkAddress, networks: &[Network]) -> String {
     let network = networks.iter().find(|network| network.id == address.network_id);
     let subnets = network.into_iter().flat_map(|network| &network.subnets);
     let mut subnets = subnets.filter_map(|subnet| subnet.parse::<AddressRange>().ok());
-    let own_subnet = address
-        .address
-        .parse()
-        .ok()
-        .and_then(|own_subnet| subnets.find(|range| range.contains(own_subnet)));
+    let own_subnet =
+        address.address.parse().ok().and_then(|ip| subnets.find(|range| range.contains(ip)));
     format!("{}/{}", address.address, own_subnet.map_or(32, AddressRange::prefix))
 }
 

@@ -1,8 +1,8 @@
 //! The unsupported endpoints of Docker's API. Each names the command to use instead, and all except swarm init and join
 //! respond with 501.
 //!
-//! The responses reveal nothing about the cluster, so they require only the lowest scope. A wider scope would not help
-//! the caller.
+//! The responses reveal nothing about the cluster, so the routes require only the lowest access scope, `discover`. A
+//! wider scope would not help the caller.
 
 use http::StatusCode;
 

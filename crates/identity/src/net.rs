@@ -259,10 +259,10 @@ impl AsyncRead for NetSocket {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { kind: carrier, read_ahead: ahead } = &mut *self;
-        match carrier {
-            SocketKind::Tcp(tcp) => ahead.poll_read(cx, tcp, buf),
-            SocketKind::Custom { stream: bytes, .. } => Pin::new(bytes).poll_read(cx, buf),
+        let Self { kind, read_ahead } = &mut *self;
+        match kind {
+            SocketKind::Tcp(tcp) => read_ahead.poll_read(cx, tcp, buf),
+            SocketKind::Custom { stream, .. } => Pin::new(stream).poll_read(cx, buf),
         }
     }
 }
@@ -275,7 +275,7 @@ impl AsyncWrite for NetSocket {
     ) -> Poll<io::Result<usize>> {
         match &mut self.kind {
             SocketKind::Tcp(tcp) => Pin::new(tcp).poll_write(cx, bytes),
-            SocketKind::Custom { stream: custom, .. } => Pin::new(custom).poll_write(cx, bytes),
+            SocketKind::Custom { stream, .. } => Pin::new(stream).poll_write(cx, bytes),
         }
     }
 
@@ -286,30 +286,28 @@ impl AsyncWrite for NetSocket {
     ) -> Poll<io::Result<usize>> {
         match &mut self.kind {
             SocketKind::Tcp(tcp) => Pin::new(tcp).poll_write_vectored(cx, slices),
-            SocketKind::Custom { stream: bytes, .. } => {
-                Pin::new(bytes).poll_write_vectored(cx, slices)
-            }
+            SocketKind::Custom { stream, .. } => Pin::new(stream).poll_write_vectored(cx, slices),
         }
     }
 
     fn is_write_vectored(&self) -> bool {
         match &self.kind {
             SocketKind::Tcp(tcp) => tcp.is_write_vectored(),
-            SocketKind::Custom { stream: bytes, .. } => bytes.is_write_vectored(),
+            SocketKind::Custom { stream, .. } => stream.is_write_vectored(),
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.kind {
             SocketKind::Tcp(tcp) => Pin::new(tcp).poll_flush(cx),
-            SocketKind::Custom { stream: bytes, .. } => Pin::new(bytes).poll_flush(cx),
+            SocketKind::Custom { stream, .. } => Pin::new(stream).poll_flush(cx),
         }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.kind {
             SocketKind::Tcp(tcp) => Pin::new(tcp).poll_shutdown(cx),
-            SocketKind::Custom { stream: bytes, .. } => Pin::new(bytes).poll_shutdown(cx),
+            SocketKind::Custom { stream, .. } => Pin::new(stream).poll_shutdown(cx),
         }
     }
 }

@@ -14,6 +14,7 @@ pub(crate) fn subject(ca: &ClusterCa, role: Role, node_id: &str) -> Subject {
     Subject { role, node_id: node_id.into(), cluster_id: ca.cluster_id().into() }
 }
 
+/// Returns the identity of a cluster member (a node or user), with a certificate that is valid for one day from now.
 pub(crate) fn member(ca: &ClusterCa, role: Role, node_id: &str) -> Identity {
     ca.issue(&subject(ca, role, node_id), now_unix(), DAY).unwrap()
 }

@@ -55,7 +55,7 @@ impl JoinSecret {
     }
 
     pub fn parse(text: &str) -> Result<Self, TokenError> {
-        part(text, "secret", SECRET_CHARS).map(Self)
+        decode_part(text, "secret", SECRET_CHARS).map(Self)
     }
 
     /// Returns the secret as 26 base32 characters, for the replicated state and the join request.
@@ -117,8 +117,8 @@ impl FromStr for JoinToken {
             }
             _ => return Err(TokenError::NotAToken),
         };
-        let ca_digest = part(parts.next().unwrap_or_default(), "CA digest", DIGEST_CHARS)?;
-        let secret = part(parts.next().unwrap_or_default(), "secret", SECRET_CHARS)?;
+        let ca_digest = decode_part(parts.next().unwrap_or_default(), "CA digest", DIGEST_CHARS)?;
+        let secret = decode_part(parts.next().unwrap_or_default(), "secret", SECRET_CHARS)?;
         if parts.next().is_some() {
             return Err(TokenError::NotAToken);
         }
@@ -126,7 +126,7 @@ impl FromStr for JoinToken {
     }
 }
 
-fn part<const N: usize>(
+fn decode_part<const N: usize>(
     text: &str,
     part: &'static str,
     expected: usize,

@@ -112,7 +112,7 @@ impl ImagePull {
         let layers = pair_layers(&manifest, &config, &name, self.store.layout.limits.layers)?;
         let diff_ids: Vec<Digest> = layers.iter().map(|(_, id)| id.clone()).collect();
         let mut pending = PendingLayers::new(&self.store, &self.lease);
-        self.layers(layers, &mut pending).await?;
+        self.fetch_layers(layers, &mut pending).await?;
         let documents = vec![(digest.clone(), bytes), (manifest.config.digest, config_bytes)];
         let target = RefTarget { manifest: digest, index, loaded: false };
         self.commit_image(pending, documents, target, diff_ids).await?;
@@ -188,7 +188,7 @@ impl ImagePull {
     }
 
     /// Fetches the missing layers. A layer that occurs several times is fetched once.
-    async fn layers(
+    async fn fetch_layers(
         &self,
         layers: Vec<(Descriptor, Digest)>,
         pending: &mut PendingLayers,

@@ -240,24 +240,24 @@ impl RegistryClient {
                     source: Some(Arc::new(response)),
                 },
             },
-            RequestFailure::Transient { response: said, retry_after: after }
-                if after.is_some() || said.is_rate_limit() =>
+            RequestFailure::Transient { response: detail, retry_after }
+                if retry_after.is_some() || detail.is_rate_limit() =>
             {
-                let when = after.map_or_else(|| "later".to_owned(), format_delay);
-                ImageError::RegistryBusy { reference, registry, when, source: Arc::new(said) }
+                let when = retry_after.map_or_else(|| "later".to_owned(), format_delay);
+                ImageError::RegistryBusy { reference, registry, when, source: Arc::new(detail) }
             }
-            RequestFailure::Transient { response: said, .. }
-            | RequestFailure::Other { response: said, .. }
-                if said.external_host.is_some() =>
+            RequestFailure::Transient { response: detail, .. }
+            | RequestFailure::Other { response: detail, .. }
+                if detail.external_host.is_some() =>
             {
-                ImageError::ExternalHostFailed { reference, registry, reason: said.to_string() }
+                ImageError::ExternalHostFailed { reference, registry, reason: detail.to_string() }
             }
-            RequestFailure::Transient { response: said, .. } => {
-                let source = Arc::new(said);
+            RequestFailure::Transient { response: detail, .. } => {
+                let source = Arc::new(detail);
                 ImageError::Registry { reference, registry, action, permanent: false, source }
             }
-            RequestFailure::Other { response: said, permanent } => {
-                let source = Arc::new(said);
+            RequestFailure::Other { response: detail, permanent } => {
+                let source = Arc::new(detail);
                 ImageError::Registry { reference, registry, action, permanent, source }
             }
         }

@@ -64,7 +64,7 @@ pub(crate) fn unpack_layer<R: Read + Send + 'static>(
     limits: ImageLimits,
     cancel: CancelFlag,
 ) -> Result<LayerRecord> {
-    let LayerInput { reader: packed, name: layer_name, diff_id } = layer;
+    let LayerInput { reader, name: layer_name, diff_id } = layer;
     let config = StreamConfig {
         name: layer_name.clone(),
         limits,
@@ -72,7 +72,7 @@ pub(crate) fn unpack_layer<R: Read + Send + 'static>(
         hasher: DigestHasher::for_digest(&diff_id),
         cancel,
     };
-    let mut tar_reader = TarReader::new(LayerStream::open(packed, config)?, limits.header_bytes);
+    let mut tar_reader = TarReader::new(LayerStream::open(reader, config)?, limits.header_bytes);
     let unpacked = LayerUnpacker::open(dest, limits).and_then(|mut unpacker| {
         unpacker.run(&mut tar_reader)?;
         Ok(unpacker.record())

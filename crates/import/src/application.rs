@@ -12,6 +12,7 @@ pub struct Application {
     /// The application's name, which is also its stack name in the cluster.
     pub name: String,
     pub kind: ApplicationKind,
+    /// The application's Swarm services or containers.
     pub members: Vec<ApplicationMember>,
     pub networks: Vec<DockerObject>,
     pub secrets: Vec<DockerObject>,
@@ -125,7 +126,7 @@ pub struct Finding {
 /// The subject of a finding, for code that treats some findings specially.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum FindingTopic {
-    /// The source of the named volume's data, which `--data-from` or `--use-existing` selects.
+    /// The origin of the named volume's data, which the user selects with `--data-from` or `--use-existing`.
     VolumeData(String),
     /// A container differs from the project's files.
     Drift,

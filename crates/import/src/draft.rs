@@ -1,5 +1,6 @@
-//! Converts an application to a Compose tree that Docker can also run, with diagnostics for the settings that Compose
-//! cannot express. The conversion performs no I/O.
+//! Converts an application (a Swarm stack, a Compose project, or a standalone service or container) to a Compose tree
+//! that Docker can also run, with diagnostics for the settings that Compose cannot express. The conversion performs no
+//! I/O.
 //!
 //! Every setting that has a Compose key is written, even if the cluster does not support it. The review of the file
 //! reports such settings later.

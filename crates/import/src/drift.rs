@@ -1,5 +1,7 @@
 //! Detects drift between a Compose project's containers and its files, which may have been edited since the containers
 //! were created, or interpolated with other variables. Both are compared as the specs that the cluster would run.
+//!
+//! A *member* is one container of the project.
 
 use std::collections::{BTreeMap, BTreeSet};
 

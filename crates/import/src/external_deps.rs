@@ -1,5 +1,8 @@
 //! Reports an application's dependencies on other applications, on hosts and on Docker itself. The checks read the
-//! current Compose file, so an edit that removes a dependency also removes its finding.
+//! current Compose file, so an edit that removes a dependency also removes its finding from the import report.
+//!
+//! An *application* is the unit of import, such as a stack or a Compose project. Its *members* are its Swarm services
+//! or containers.
 
 use cluster_compose::YamlNode;
 use cluster_compose::stack::{ExternalKind, Stack, StackService, is_node_local};

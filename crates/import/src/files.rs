@@ -16,7 +16,8 @@ use crate::{Application, ApplicationKind};
 const COMPOSE_FILE: &str = "compose.yaml";
 /// Receives the newly generated content if the user has edited the main file.
 const REGENERATED_FILE: &str = "compose.docker.yaml";
-/// The progress file of `--go`. While it exists, the specs on Docker are scaled down and must not be converted.
+/// The progress file of a migration (`import docker --go`). While it exists, the specs on Docker are scaled down and
+/// must not be converted.
 const PROGRESS_FILE: &str = "move.json";
 const HEADER_PREFIX: &str =
     "# Written by `clusterctl import docker`, which keeps this file once you edit it. Checksum ";

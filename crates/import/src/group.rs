@@ -1,4 +1,5 @@
-//! Groups Swarm services and containers into applications, and chooses their names in the cluster.
+//! Groups Swarm services and containers into applications, and chooses their names in the cluster. An *application* is
+//! the unit of import, such as a stack or a Compose project, and its *members* are its services or containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

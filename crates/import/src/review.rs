@@ -20,7 +20,7 @@ const MAX_PARSE_ERRORS: usize = 200;
 
 pub struct ComposeReview<'a> {
     pub docker: &'a DockerSnapshot,
-    /// All applications, with their members.
+    /// All applications on Docker, with their services and containers.
     pub all_applications: &'a [Application],
     pub draft: &'a ComposeDraft,
     pub origin: &'a FileOrigin,

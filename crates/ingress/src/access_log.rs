@@ -6,8 +6,8 @@
 //!  "task":"k3v9","reason":""}
 //! ```
 //!
-//! `time` is the end of the request, `bytes` is the size of the response body, and unknown values are empty. Query
-//! strings and deploy hook keys are never logged.
+//! `time` is the end of the request, `bytes` is the size of the response body, `visitor` is the client's IP address,
+//! and unknown values are empty. Query strings and deploy hook keys are never logged.
 
 mod line;
 mod reader;

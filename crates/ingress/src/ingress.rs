@@ -62,8 +62,8 @@ impl Ingress {
             limits,
             log: options.access_log.and_then(access_log::AccessLogWriter::start),
             tls: tls::TlsSettings::default(),
-            logins: BasicAuthenticator::default(),
-            waiting: Arc::new(Semaphore::new(limits.max_queued_requests)),
+            authenticator: BasicAuthenticator::default(),
+            queue_permits: Arc::new(Semaphore::new(limits.max_queued_requests)),
             compressors: Arc::new(Semaphore::new(reply::MAX_COMPRESSORS)),
             upload_budget: Arc::new(memory::UploadBudget::new(options.memory.as_ref())),
             unrouted: StatusCounters::default(),
@@ -71,7 +71,7 @@ impl Ingress {
             retiring: CancellationToken::new(),
             is_retiring: AtomicBool::new(false),
             table: Mutex::default(),
-            configuring: Mutex::default(),
+            config_lock: Mutex::default(),
             admission: options.memory.map(|limit| Mutex::new(AdmissionControl::new(limit))),
             listeners: AtomicUsize::new(0),
             running: TaskTracker::new(),
@@ -81,7 +81,7 @@ impl Ingress {
     /// Applies a new configuration. When this returns, removed tasks receive no new requests, and idle connections to
     /// them are closed.
     pub fn configure(&self, config: ProxyConfig) {
-        let _guard = lock(&self.0.configuring);
+        let _guard = lock(&self.0.config_lock);
         let old = self.0.table();
         let new = Arc::new(old.rebuild(config));
         *lock(&self.0.table) = new.clone();
@@ -142,7 +142,7 @@ impl Ingress {
     async fn accept_loop(&self, listener: &TcpListener, scheme: Scheme) {
         let mut has_warned = false;
         loop {
-            while !self.0.has_room() {
+            while !self.0.has_free_memory() {
                 tokio::time::sleep(memory::POLL_INTERVAL).await;
             }
             match listener.accept().await {

@@ -50,8 +50,8 @@ impl Body for ResponseBody {
     type Error = AbortReason;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> FramePoll {
-        let Self { source, record, deferred_error: cut } = self.get_mut();
-        if let Some(deferred_error) = *cut {
+        let Self { source, record, deferred_error: pending_error } = self.get_mut();
+        if let Some(deferred_error) = *pending_error {
             return Poll::Ready(Some(Err(deferred_error)));
         }
         let frame = match source {
@@ -77,7 +77,7 @@ impl Body for ResponseBody {
                 }
                 // hyper drops its write queue on an error. Defer the error by one poll, so that the client gets the
                 // data received so far.
-                *cut = Some(error);
+                *pending_error = Some(error);
                 cx.waker().wake_by_ref();
                 Poll::Pending
             }

@@ -241,7 +241,7 @@ async fn authorize(
         // Never prompt for a password over plain HTTP.
         return Err(LocalReply::redirect(true, host, head.uri.path(), head.uri.query()));
     }
-    match Box::pin(client.shared.logins.check(&guard.auth, &head.headers)).await {
+    match Box::pin(client.shared.authenticator.check(&guard.auth, &head.headers)).await {
         AuthOutcome::Accepted => Ok(()),
         AuthOutcome::Rejected => Err(LocalReply::login_required(host)),
         AuthOutcome::Busy => Err(LocalReply::too_many_logins()),
@@ -255,8 +255,8 @@ fn is_allowed(route: &Route, client_info: ClientInfo) -> bool {
         || client_info.original_source.is_some_and(is_listed)
 }
 
-/// Returns whether this proxy serves `host` over plain HTTP only. Behind another proxy that is unknown, so the result
-/// is false.
+/// Returns whether this proxy serves `host` over plain HTTP only. Returns false behind another proxy, which may
+/// terminate TLS for the host.
 fn is_plain_http_only(table: &RoutingTable, host: &str, client_info: ClientInfo) -> bool {
     let routes = table.routes(host, false);
     !client_info.is_behind_proxy

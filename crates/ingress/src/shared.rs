@@ -15,30 +15,32 @@ use crate::request::auth::BasicAuthenticator;
 use crate::table::RoutingTable;
 use crate::{ProxyBackends, access_log, lock, tls};
 
-/// What all connections have in common.
+/// The proxy's configuration, limits and runtime state, which every connection refers to.
 pub struct Shared {
     pub backends: Arc<dyn ProxyBackends>,
+    /// The node name shown on error pages.
     pub node: String,
     pub limits: ProxyLimits,
     pub log: Option<access_log::AccessLogWriter>,
     pub tls: tls::TlsSettings,
-    pub logins: BasicAuthenticator,
+    pub authenticator: BasicAuthenticator,
     /// One permit for each request that waits for a task.
-    pub waiting: Arc<Semaphore>,
+    pub queue_permits: Arc<Semaphore>,
     pub compressors: Arc<Semaphore>,
     pub upload_budget: Arc<memory::UploadBudget>,
     /// Counts the requests that matched no route.
     pub unrouted: StatusCounters,
     pub local_tasks_address: Option<IpAddr>,
+    /// Cancelled when the proxy starts retiring, that is, when its graceful shutdown begins.
     pub retiring: CancellationToken,
-    /// The token's state, without its lock.
+    /// Whether graceful shutdown has begun. Unlike the token, this flag can be read without taking a lock.
     pub is_retiring: AtomicBool,
     pub table: Mutex<Arc<RoutingTable>>,
-    /// Held while the next table is made, which requests do not wait for.
-    pub configuring: Mutex<()>,
+    /// Serializes rebuilds of the routing table. Requests never wait for this lock.
+    pub config_lock: Mutex<()>,
     pub admission: Option<Mutex<AdmissionControl>>,
     pub listeners: AtomicUsize,
-    /// Listeners and connections.
+    /// Tracks the running listeners and the open connections.
     pub running: TaskTracker,
 }
 
@@ -48,7 +50,7 @@ impl Shared {
     }
 
     /// Whether there is enough memory for more connections and streams.
-    pub fn has_room(&self) -> bool {
+    pub fn has_free_memory(&self) -> bool {
         self.admission.as_ref().is_none_or(|admission| {
             let listeners = self.listeners.load(Ordering::Relaxed);
             lock(admission).has_capacity(self.running.len().saturating_sub(listeners))

@@ -330,7 +330,8 @@ impl TaskSelection {
             return Err(unavailable());
         }
         if self.queue_permit.is_none() {
-            self.queue_permit = Some(balancer.enqueue(&shared.waiting).ok_or_else(unavailable)?);
+            self.queue_permit =
+                Some(balancer.enqueue(&shared.queue_permits).ok_or_else(unavailable)?);
         }
         // A task may have been added since the last pick.
         if balancer.pick(&[], &self.tried).is_none() {

@@ -29,7 +29,7 @@ const CLOCK_GETTIME: c_long = 228;
 #[cfg(target_arch = "aarch64")]
 const CLOCK_GETTIME: c_long = 113;
 
-/// Ids of the wall clocks: REALTIME, REALTIME_COARSE, REALTIME_ALARM and TAI.
+/// Ids of the wall clocks, the only clocks that are shifted: REALTIME, REALTIME_COARSE, REALTIME_ALARM and TAI.
 const DATES: [c_int; 4] = [0, 5, 8, 11];
 /// Marks that the offset has not been read from the environment yet.
 const UNREAD: i64 = i64::MIN;

@@ -20,6 +20,7 @@ pub(crate) fn check_binaries(options: &LabOptions) -> Result<()> {
     check_tools(options)
 }
 
+/// Checks for the helper binary (normally `clusterctl`), `ip` and `nft`.
 pub(crate) fn check_tools(options: &LabOptions) -> Result<()> {
     if !options.helper.is_file() {
         let dir = options.helper.parent().unwrap_or(&options.bin_dir);

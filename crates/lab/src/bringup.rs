@@ -1,4 +1,5 @@
-//! Brings up a lab: first the simulated hosts, then the cluster that runs on them.
+//! Brings up a lab (a whole cluster on one host): first the simulated hosts, then the cluster that runs on them. A
+//! node's *agent* is its manager or worker daemon, and the *helper* is the path of `clusterctl`.
 //!
 //! *Flow.* The switch and the client namespace are created. The first manager bootstraps the cluster and writes an
 //! admin context, which is used to fetch the join tokens. All other nodes then join concurrently, and `clusterctl` is

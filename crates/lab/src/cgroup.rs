@@ -1,4 +1,5 @@
-//! Cgroups of a lab: `clusterlab/<lab>/<node>/{agent,ctr}`.
+//! Cgroups of a lab: `clusterlab/<lab>/<node>/{agent,ctr}`. `agent` holds the node's manager or worker daemon, and
+//! `ctr` holds its containers.
 //!
 //! These cgroups are used to freeze a node, list its processes and kill leftover processes. Container limits are set by
 //! the runtime. With cgroup v1, processes join only the freezer hierarchy; with v2 they join the unified hierarchy. The

@@ -115,8 +115,8 @@ mod tests {
         "LimitNOFILE",
     ];
 
-    /// Settings that are not applied, because the manager depends on neither. They map other file owners to `nobody`,
-    /// and remove leftover shared memory when the manager exits.
+    /// Settings that are not applied, because the manager depends on neither. `PrivateUsers` maps other file owners to
+    /// `nobody`, and `RemoveIPC` removes leftover shared memory when the manager exits.
     const OMITTED: [&str; 2] = ["PrivateUsers", "RemoveIPC"];
 
     /// Settings that control supervision and memory handling rather than privileges.

@@ -50,7 +50,8 @@ impl PortMapping {
     }
 }
 
-/// Starts a forwarder. Returns its process handle and the bound addresses, in the order of `mappings`.
+/// Starts a forwarder by running `helper`, which is the path of `clusterctl`. Returns the process handle and the bound
+/// addresses, in the order of `mappings`.
 pub(crate) fn start(
     helper: &Path,
     namespace: &str,

@@ -1,4 +1,5 @@
-//! The init process (PID 1) of a node: its two-stage start and the mounts that it sets up.
+//! The init process (PID 1) of a node: its two-stage start and the mounts that it sets up. The *agent* is the node's
+//! manager or worker daemon, and the *helper* is the binary with the hidden lab commands, normally `clusterctl`.
 //!
 //! *Flow.* The lab starts the helper as `__node-init SPEC` in the node's network namespace and cgroup, with new mount,
 //! UTS and PID namespaces. That process cannot enter the new PID namespace itself, so it spawns itself again with

@@ -1,4 +1,5 @@
-//! The public API of a lab.
+//! The public API of a lab: a whole cluster on one host, with simulated hosts as its nodes. A node's *agent* is its
+//! manager or worker daemon.
 //!
 //! A `Lab` stores only its location. Every call reads `lab.json`, and changes are made under a lock, so a test and a
 //! concurrent `clusterctl lab` see the same state.
@@ -265,7 +266,7 @@ impl Lab {
         })
     }
 
-    /// Forwards a loopback address of the host to a published port of the mesh. Returns the bound address, which
+    /// Forwards a loopback address of the host to a port that the workers publish. Returns the bound address, which
     /// differs from `listen` if its port is 0.
     pub fn expose(&self, listen: SocketAddr, port: u16) -> Result<SocketAddr> {
         self.update(|driver, state| port_forward::expose(driver, state, listen, port))

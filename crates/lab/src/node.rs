@@ -1,4 +1,4 @@
-//! Powers individual nodes on and off, and controls their agents.
+//! Powers individual nodes on and off, and controls their agents. A node's *agent* is its manager or worker daemon.
 
 use std::fs;
 use std::io::{self, Write};
@@ -178,7 +178,8 @@ impl NodeDriver<'_> {
         }
     }
 
-    /// Starts a relay and inserts it between the node's switch port and the bridge.
+    /// Starts a relay, the process that applies link shaping, and inserts it between the node's switch port and the
+    /// bridge.
     pub fn start_relay(
         &self,
         state: &LabState,

@@ -47,6 +47,7 @@ pub struct LabOptions {
     /// managers.
     pub advertise: Vec<String>,
     pub heartbeat_period: Option<Duration>,
+    /// Duration of the workers' leases, passed to the first manager as `--lease`.
     pub lease: Option<Duration>,
     pub manager_args: Vec<String>,
     pub worker_args: Vec<String>,

@@ -26,8 +26,10 @@ pub(crate) struct LabState {
     pub name: String,
     /// Set when `up` has finished. Until then the lab is only partly built.
     pub complete: bool,
+    /// Path of `clusterctl`, or of a substitute that provides the hidden lab commands.
     pub helper: PathBuf,
     pub bin_dir: PathBuf,
+    /// The address of the client namespace, from which commands reach the cluster.
     pub client: IpAddr,
     /// The client's network interfaces. `None` means a single interface with the address `client`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

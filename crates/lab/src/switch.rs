@@ -66,6 +66,7 @@ pub(crate) struct ShapingRule {
 }
 
 impl ShapingRule {
+    /// Returns whether both rules apply to the same node, direction and peer.
     pub fn same_lane(&self, other: &Self) -> bool {
         (&self.node, self.direction, &self.peer) == (&other.node, other.direction, &other.peer)
     }
@@ -183,6 +184,7 @@ impl LabSwitch {
         self.run_ip(&format!("link set {} master {CLUSTER_BRIDGE}\n", first_port_name(endpoint)))
     }
 
+    /// Deletes the veth pair that connects the node's relay to the bridge.
     fn delete_trunk(&self, endpoint: &str) -> Result<()> {
         self.delete_link(&format!("t-{endpoint}"))
     }

@@ -286,10 +286,10 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let path = request.uri().path();
-        let AccessLayer { identity, users, raft, permits: room } = &self.layer;
+        let AccessLayer { identity, users, raft, permits } = &self.layer;
         let info = request.extensions().get::<PeerInfo>();
         let authorized = authorize(path, info, |node| identity.is_denied(node));
-        let permit = match authorized.and_then(|()| acquire_permit(path, room)) {
+        let permit = match authorized.and_then(|()| acquire_permit(path, permits)) {
             Ok(permit) => permit,
             Err(failure) => return Either::Right(ready(Ok(error_response(path, failure)))),
         };

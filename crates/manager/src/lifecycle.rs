@@ -142,7 +142,8 @@ impl RunningManager {
         if recover::finish_swap(&cli.data_dir)? {
             tracing::warn!("finished a recovery that was interrupted");
         }
-        // This must follow the swap, which moves away the removal marker of the previous manager.
+        // This must follow the swap that installs a recovery's files, because it moves the previous manager's removal
+        // marker away.
         membership_check::ensure_not_removed(&cli.data_dir)?;
         let recovery = recover::load_pending(&cli.data_dir)?;
         let recovered = recovery.is_some();
@@ -198,7 +199,7 @@ impl RunningManager {
         scope.spawn("recall", OnError::Shutdown, {
             let (raft, data_dir) = (context.raft.clone(), cli.data_dir.clone());
             async move {
-                let reason = raft.went_back().await;
+                let reason = raft.wait_for_rollback().await;
                 // Persist this, because the managers that detected the rollback may be gone at the next start.
                 membership_check::write_removal_marker(&data_dir, &reason);
                 Err::<(), _>(anyhow::anyhow!(reason))

@@ -335,8 +335,8 @@ mod tests {
         let queues = AcceptQueues { managers: to_managers, workers: to_workers, users: to_users };
         manager_identity.set_denied_nodes(["removed".to_owned()].into());
         let (revoke, revoked) = watch::channel(0);
-        let known = UserAuthorizer::denying(revoked, "a3");
-        let acceptor = ConnectionAcceptor::new(manager_identity.clone(), known, queues, 1, 1);
+        let authorizer = UserAuthorizer::denying(revoked, "a3");
+        let acceptor = ConnectionAcceptor::new(manager_identity.clone(), authorizer, queues, 1, 1);
         let _acceptor = AbortOnDropHandle::new(tokio::spawn(acceptor.run(incoming)));
         let member = |role, node| TlsClient::manager(&issue_identity(&ca, role, node));
         let anonymous = || TlsClient::anonymous(&manager_identity).unwrap();

@@ -76,6 +76,7 @@ impl AlertState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AlertKind {
+    /// Many nodes became unreachable at once.
     Storm,
     NodeDown,
     ManagerSilent,

@@ -88,13 +88,13 @@ fn apply_as(
 impl ApplyContext<'_> {
     fn apply_and_record(&mut self, command: &Command) -> Result<ApplyReply, ApplyError> {
         let event = self.command_event(command);
-        let reply = self.command(command)?;
+        let reply = self.dispatch_command(command)?;
         event.into_iter().for_each(|event| self.record_event(event));
         Ok(reply)
     }
 
     /// Dispatches a command to its handler.
-    fn command(&mut self, command: &Command) -> Result<ApplyReply, ApplyError> {
+    fn dispatch_command(&mut self, command: &Command) -> Result<ApplyReply, ApplyError> {
         match command {
             Command::Bootstrap(cluster) => self.bootstrap(cluster),
             Command::RaiseVersion => Ok(ApplyReply::Done),
@@ -128,7 +128,7 @@ impl ApplyContext<'_> {
             Command::UpdateUpkeep { version, upkeep } => self.update_maintenance(*version, *upkeep),
             Command::SetLease { version, lease_ms } => self.set_lease(*version, *lease_ms),
             Command::Recover { version, id, manager } => self.recover(*version, *id, manager),
-            Command::Secure(change) => self.security_command(change),
+            Command::Secure(change) => self.change_security(change),
             Command::CreateNetwork { id, spec, pool, at_ms } => {
                 self.create_network(*id, spec, *pool, *at_ms)
             }
@@ -314,7 +314,7 @@ impl ApplyContext<'_> {
             }
             let state = task.status.state;
             // Updates within the same state: a running task may change its readiness, and any non-terminal task may
-            // change its message.
+            // change its message. `readiness` is the sequence number that orders these reports.
             let is_newer = state == report.state
                 && !state.is_terminal()
                 && report.readiness > task.status.readiness;

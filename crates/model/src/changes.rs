@@ -21,11 +21,11 @@ pub struct StateDiff {
     pub logins: bool,
     /// The volumes whose data was created, removed or moved.
     pub volumes: Vec<String>,
-    /// Whether the set of copies that nodes must delete has changed.
+    /// Whether the set of volume copies that nodes must delete has changed.
     pub discards: bool,
     pub nodes: Vec<NodeId>,
     pub services: Vec<ServiceId>,
-    /// The changed tasks, including tasks that a restore has started or stopped withholding from clients.
+    /// The changed tasks, including tasks whose client traffic a volume restore has just blocked or unblocked.
     pub tasks: Vec<TaskChange>,
 }
 

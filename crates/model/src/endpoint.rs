@@ -47,7 +47,7 @@ pub fn for_service(state: &State, id: ServiceId) -> Option<ServiceEndpoints> {
 }
 
 /// Returns whether new connections may be sent to a task: it is ready, or its service keeps unhealthy tasks and has no
-/// ready task. A task that waits for its dump to be restored accepts no connections.
+/// ready task. A task whose volume is still being restored, for example from a database dump, accepts no connections.
 pub fn accepts_connections(state: &State, task: &Task) -> bool {
     accepts_connections_ignoring_restore(state, task) && !state.awaits_restore(task)
 }

@@ -48,7 +48,7 @@ pub enum PlacementObstacle {
     VolumeElsewhere,
     /// The data of one of the task's volumes is moving to another node.
     VolumeMoving,
-    /// The disk has too little free space for a new part of a fixed-size volume.
+    /// The disk has too little free space for a new part (node-local instance) of a fixed-size volume.
     VolumeSpace,
     /// A new part of one of the task's volumes needs btrfs, which the worker lacks. Only planners check this.
     NoBtrfs,
@@ -428,8 +428,8 @@ pub fn free_generic(state: &State, node: &Node, kind: &str) -> u64 {
 }
 
 /// Counts the service's tasks on a node for the per-node limit. Every other slot that is filled or still alive there
-/// counts, and so does the old task that the requesting task starts beside. A stopping task of the same slot does not
-/// count, because it is being replaced. Each incoming task counts as a further slot.
+/// counts. So does the old task that keeps running while the requesting task starts (`beside`). A stopping task of the
+/// same slot does not count, because it is being replaced. Each incoming task counts as a further slot.
 fn count_service_tasks(
     state: &State,
     node: NodeId,

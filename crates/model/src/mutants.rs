@@ -3,6 +3,9 @@
 //! Each mutant is placed where the real mistake would be made. In a build with debug assertions, a thread can enable
 //! one mutant for itself, which only the simulation does. In a release build, [`is`] always returns `false`, so the
 //! compiler removes all mutants.
+//!
+//! In the mutants of volumes, a *part* is one node-local instance of a volume, its *home* is the node that has it, and
+//! its *second copy* is its replica. An *epoch* numbers one copy of a part, and a *takeover* is a failover.
 
 macro_rules! mutants {
     ($($(#[doc = $doc:literal])* $name:ident = $text:literal;)*) => {

@@ -53,7 +53,7 @@ impl Node {
         self.supports(ClusterVersion::CURRENT) || self.supports(spec.min_worker_version())
     }
 
-    /// Whether the node's tasks can share networks with tasks on other nodes.
+    /// Whether the worker has a router, so that the node's tasks can share networks with tasks on other nodes.
     pub fn has_router(&self) -> bool {
         self.description.worker.mtu.is_some()
     }

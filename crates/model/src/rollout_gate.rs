@@ -41,7 +41,8 @@ pub struct RolloutGate {
 }
 
 impl RolloutGate {
-    /// Returns `None` unless the task is a new one of an unfinished rollout that stops for failures.
+    /// Returns the gate of a task. Only new tasks of an unfinished rollout have a gate, and only if the rollout's
+    /// failure action is not `Continue`.
     pub fn for_task(state: &State, service: &Service, task: &Task) -> Option<Self> {
         let rollout = service.rollout.as_ref().filter(|rollout| !rollout.state.is_over())?;
         let policy = service.update_policy();
@@ -56,10 +57,11 @@ impl RolloutGate {
         let sample = state.tasks_of_service(service.id).take(SAMPLE_SIZE);
         let old: Vec<&Task> =
             state.tasks_of_slot(service.id, task.slot).chain(sample).filter(is_old).collect();
-        // Only the latest of the stopped tasks counts. Earlier ones do not cover ports that were added since, and have no
-        // conditions at all if their worker stopped them before it was upgraded.
+        // Among the stopped tasks, only the latest counts. Earlier tasks do not cover ports that were added later. If
+        // their worker stopped them before its own upgrade, they have no conditions at all.
         let checked = old.iter().filter(|old| old.was_healthy() || old.is_unhealthy());
-        // A running task that listens is preferred, because another one may still be starting after a failed update.
+        // A running task that listens is preferred, because other old tasks may still be starting after a failed
+        // update.
         let listens = |old: &Task| old.is_up() && old.open_ports() == OpenPorts::All;
         let is_reported = |old: &Task| old.status.state != ObservedState::Lost;
         let (crashed, checked): (Vec<&&Task>, _) =
@@ -110,8 +112,9 @@ impl RolloutGate {
 
 /// Whether a gate can be derived from an old task.
 ///
-/// Under `stop-first` the old task may be stopped already. Only newer workers repeat its conditions in the last report.
-/// A lost task has no conditions, and is assumed to have worked, so that the loss of a node does not lift the gate.
+/// With `stop-first`, the old task may already be stopped. It then qualifies only if its worker runs 0.4.0 or later,
+/// because older workers omit the conditions from a task's last report. A lost task has no conditions, and is assumed
+/// to have worked, so that the loss of a node does not lift the gate.
 pub fn is_comparable(state: &State, task: &Task) -> bool {
     let node = task.node.and_then(|node| state.node(node));
     let keeps_conditions = node.is_some_and(|node| node.supports(ClusterVersion::V0_4));

@@ -164,7 +164,7 @@ pub struct TaskSpec {
     /// signal.
     pub drain_timeout_ms: u64,
     /// The version that the newest field of this spec needs, if that is later than 0.3.0. Admission derives it from the
-    /// option `since` in the protobuf definitions, and it keeps the spec from older managers and workers.
+    /// option `since` in the protobuf definitions. Older managers and workers never receive such a spec.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::legacy::added")]
     pub min_version: Option<ClusterVersion>,
 }

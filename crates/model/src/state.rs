@@ -109,14 +109,15 @@ pub(crate) struct Tables {
     pub files: OrdMap<(FileKind, String), Arc<StoredFile>>,
     #[serde(with = "rows")]
     pub volumes: OrdMap<String, Arc<Volume>>,
-    /// The nodes that have the data of plain volumes, which are not in `volumes`.
+    /// The nodes that have the data of plain volumes. These are volumes of older releases, which have no entry in
+    /// `volumes`.
     #[serde(with = "rows")]
     pub volume_homes: OrdMap<PlainPart, NodeId>,
-    /// The copies that nodes must delete, with the time of the order.
+    /// The volume copies that nodes must delete, with the time at which each deletion was requested.
     #[serde(with = "rows")]
     pub discards: OrdMap<(NodeId, PartCopy), u64>,
-    /// Set forever by the first write to the volumes. As in 0.3.0, whose states must stay equal to ours, a write to the
-    /// users, the queue, the ingress or the data settings also sets it.
+    /// Set permanently by the first write to the volumes. A write to the users, the queue, the ingress or the data
+    /// settings also sets it, because 0.3.0 does so and both releases must compute equal states.
     pub has_had_volumes: bool,
     /// `None` until a volume has a second copy, snapshots or backups, or the settings for these are changed.
     pub data_settings: Option<Arc<DataSettings>>,

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 /// The feature level of a program, or the level that is needed to read a request or stored value. Each release raises it
 /// by one.
 ///
-/// Releases up to 0.3.0 had separate counters: their managers report 1, 4 and 11 to each other and 0, 3 and 9 to clients,
-/// and their workers report 0, 3 and 7. The constants lie between these numbers, so compare versions by order, never for
-/// equality.
+/// Releases up to 0.3.0 had separate counters. For 0.1.0, 0.2.0 and 0.3.0, managers report 1, 4 and 11 to each other
+/// and 0, 3 and 9 to clients, and workers report 0, 3 and 7. The constants lie between these numbers, so compare
+/// versions by order, never for equality.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClusterVersion(pub u8);
 
@@ -17,7 +17,7 @@ impl ClusterVersion {
     pub const V0_1: Self = Self(0);
     /// Adds container options, networks, secrets, configs and volumes.
     pub const V0_2: Self = Self(3);
-    /// Adds routes, second copies, backups, monitoring and Docker sockets.
+    /// Adds routes, second copies (replicas of volumes), backups, monitoring and Docker sockets.
     pub const V0_3: Self = Self(5);
     /// Adds the stored format with field names, typed conditions, rollout gates, backup sets, and the replacement of
     /// second copies.

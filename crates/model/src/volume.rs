@@ -124,9 +124,9 @@ pub struct Part {
     /// The second copy: a replica on another node that can take over.
     #[serde(default, skip_serializing_if = "is_default")]
     pub second: Option<SecondCopy>,
-    /// The copy that will replace `second` on another node. Until it is current, `second` is kept current too. It
-    /// cannot take over before its promotion, but can immediately afterwards, because in the meantime the lease needs
-    /// responses from both nodes.
+    /// The copy that will replace `second` on another node. Until the replacement is current, `second` is kept current
+    /// too. The replacement cannot take over before it is promoted to `second`. It can do so immediately afterwards,
+    /// because while both copies exist, the home's lease needs responses from both of their nodes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub replacement: Option<SecondCopy>,
     /// The snapshots as the home reports them, oldest first.
@@ -265,8 +265,8 @@ impl Part {
         self.epoch == 0
             || self.lost
             || self.transfer.as_ref().is_some_and(|transfer| transfer.closed)
-            // A task reads the dump, so the part opens once the restore's target copy has become the authoritative
-            // copy.
+            // A dump (a backup that a command produced) is loaded by a task. The part therefore opens once the
+            // restore's target copy has become the authoritative copy.
             || self.restore.as_ref().is_some_and(|restore| !restore.is_dump() || restore.epoch != self.epoch)
             || self.backups.run.as_ref().is_some_and(|run| run.closes_part())
             || self.takeover().is_some_and(|takeover| takeover.cause == copies::TakeoverCause::Failed)

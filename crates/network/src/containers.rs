@@ -1,4 +1,5 @@
-//! Opens connections from the host to its containers, on the bridge or behind the router.
+//! Opens connections from the host to its containers, on the bridge or behind the router. The router is the network
+//! namespace that routes the packets of this node's tasks.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};

@@ -1,9 +1,12 @@
 //! DNS for tasks: the resolver at 169.254.1.1 in each node's router. Tasks also reach it at 127.0.0.11, the address of
 //! Docker's embedded resolver.
 //!
+//! An *application* is a stack: the services with the same label `com.docker.stack.namespace`. A *slot* identifies one
+//! replica of a service, across the tasks that replace each other in it.
+//!
 //! # Usage in a worker
 //!
-//! 1. Call [`DnsResolver::open`] once a [`RouterSockets`](crate::router::Door) exists, then run [`DnsResolver::serve`] in the
+//! 1. Call [`DnsResolver::open`] once the [router](crate::Router) exists, then run [`DnsResolver::serve`] in the
 //!    background.
 //! 2. Call [`DnsResolver::set_directory`] with the complete [`DnsDirectory`] after every change, and before a task starts.
 //! 3. [`resolv_conf`] and [`hosts`] generate the two files of a new task.

@@ -7,8 +7,8 @@
 //! - [`isolation`]: isolates a running container from its clients.
 //!
 //! These modules take complete snapshots or plain ids as input, and do not depend on specs, the state machine or gRPC.
-//! A worker passes in the managers' configuration as [`router::Wanted`], [`dns::DnsDirectory`] and [`mesh::Endpoints`].
-//! The host's current state is always read from the kernel, never from a state file.
+//! A worker passes in the managers' configuration as [`router::DesiredRouterState`], [`dns::DnsDirectory`] and
+//! [`mesh::Endpoints`]. The host's current state is always read from the kernel, never from a state file.
 
 pub mod bridge;
 mod containers;

@@ -5,7 +5,8 @@
 //! complete snapshots ([`Mesh::apply`]), and local containers are registered with [`Mesh::set_local`]. Health,
 //! placement and the order of removal are decided elsewhere.
 //!
-//! Ingress, the HTTP proxy, selects tasks itself and reaches them through a Unix socket ([`TaskStream`]).
+//! Ingress is the HTTP proxy that serves *routes*, which map host names to services. It selects tasks itself and
+//! reaches them through a Unix socket ([`TaskStream`]).
 //!
 //! Guarantees: once [`Mesh::apply`] has returned, no new connection from a client or another worker goes to a backend
 //! that is missing from the snapshot. Established connections continue until they close, their container is removed
@@ -59,7 +60,7 @@ pub use volume_data::connect_worker;
 
 use self::core::MeshCore;
 use self::listener::PortListener;
-use self::ports::Leads;
+use self::ports::PortDestination;
 use crate::metrics;
 
 /// Handle to a running mesh, shared by its clones. Dropping the last clone stops the mesh and closes its connections.
@@ -153,7 +154,7 @@ impl Mesh {
             let mut listeners = lock(&self.0.listeners);
             listeners
                 .entry(port)
-                .or_insert_with(|| PortListener::start(core, port, Leads::Balanced));
+                .or_insert_with(|| PortListener::start(core, port, PortDestination::Balanced));
         }
         {
             let mut guard = lock(&self.0.ingress);
@@ -195,7 +196,7 @@ impl Mesh {
         }
         let open = |port: &HostPort| {
             let HostPort { target, source, .. } = *port;
-            let port_target = Leads::Task { task_id: task_id.to_owned(), target, source };
+            let port_target = PortDestination::Task { task_id: task_id.to_owned(), target, source };
             PortListener::start(&self.0.core, port.port(), port_target)
         };
         let opened: Vec<PortListener> = ports.iter().map(open).collect();
@@ -249,7 +250,7 @@ impl Mesh {
     }
 
     /// Like [`Mesh::wait_drained`], but only for ingress connections. Ingress closes its idle connections when a task
-    /// is withdrawn, so the remaining connections have requests in flight.
+    /// is removed from the endpoints, so the remaining connections have requests in flight.
     pub async fn wait_requests_drained(&self, task_id: &str) {
         self.0.core.wait_until(|table| !table.has_requests(task_id)).await;
     }

@@ -25,8 +25,9 @@
 //! | a task exited a second ago | it is removed from `tasks` | connections to it are refused immediately |
 //! | a node's tasks are given up | the node is removed from `nodes` | open connections fail with an error |
 //!
-//! The delay of one second lets the task's last packets arrive. The host itself has no route to tasks. Published ports,
-//! health probes and other callers on the host reach them through [`RouterSockets`].
+//! The delay of one second lets the task's last packets arrive. A node's tasks are *given up* when the managers
+//! consider the node lost. The host itself has no route to tasks. Published ports, health probes and other callers on
+//! the host reach them through [`RouterSockets`].
 //!
 //! # Input from the managers
 //!
@@ -35,7 +36,7 @@
 //! - The ID, name and subnets of each network that this node has tasks in, and whether it is internal or encrypted.
 //! - The address pool from which networks are allocated, and user-defined subnets.
 //! - The virtual IP and the addresses of the ready tasks of each service, in each of these networks.
-//! - The remaining contents of the resolver's [`crate::names::DnsDirectory`].
+//! - The remaining contents of the resolver's [`crate::dns::DnsDirectory`].
 //!
 //! The worker adds its own tasks with the addresses that it assigned to them, and reports these addresses.
 //!

@@ -194,6 +194,7 @@ impl<'a> AcmePass<'a> {
         !self.tracker.is_running(host) && self.is_due_or_wake(self.tracker.backoff_until_ms(host))
     }
 
+    /// Returns whether the current certificate was issued by the CA at the configured ACME directory URL.
     fn is_from_directory(&self, issuance: &IssuanceState) -> bool {
         let directory = self.state.ingress_settings().acme.directory_url();
         issuance.certificate.as_ref().is_some_and(|certificate| certificate.is_issued_by(directory))
@@ -232,12 +233,13 @@ impl<'a> AcmePass<'a> {
     }
 
     fn choose_jobs(&mut self) {
-        let Self { orders, dns_checks: look_ups, renewal_queries: questions, .. } = self;
+        let Self { orders, dns_checks: queued_checks, renewal_queries: queued_queries, .. } = self;
         let [orders, dns_checks, renewal_queries] =
-            [orders, look_ups, questions].map(std::mem::take);
+            [orders, queued_checks, queued_queries].map(std::mem::take);
         self.start_jobs(AcmeJob::QueryRenewal, renewal_queries, MAX_RENEWAL_QUERIES);
         let acme = &self.state.ingress_settings().acme;
         let account = self.state.certificates().account(acme.directory_url());
+        // The contact update belongs to no host, so its job uses the empty string as its host.
         if account.is_some_and(|account| account.email != acme.email)
             && self.can_start_job("")
             && self.is_due_or_wake(self.tracker.next_query_ms("", self.settings_digest))

@@ -1,5 +1,5 @@
-//! Alert evaluation: computes from (state, warnings, now) a [`Record`] with the alerts that open or resolve and the
-//! notifications to send. Users know an open alert as a *trouble*.
+//! Alert evaluation: computes from (state, warnings, now) an [`AlertUpdate`] with the alerts that open or resolve and
+//! the notifications to send. Users know an open alert as a *trouble*. A *storm* is an outage of many nodes at once.
 //!
 //! *Flow:* `services`, `jobs`, `infrastructure` and `warnings` report the conditions that hold now, as findings. A
 //! finding that has lasted long enough opens an alert, and an alert whose finding has been absent long enough resolves.

@@ -1,5 +1,9 @@
 //! Plans the protection of volume data: conversions, second copies, takeovers, backups and restores.
 //!
+//! A *part* is one node-local instance of a volume, its *home* is the node that stores it, and its *second copy* is a
+//! replica on another node. A *takeover* is a failover to that replica, and a *conversion* moves a part to btrfs. A
+//! *ticket* is the id of one operation.
+//!
 //! The leader runs this planner once a second. Each change is a separate command, which `apply` checks again.
 
 pub mod backup_sets;

@@ -8,7 +8,8 @@
 //! A drain does not take a service down: a task that no other node can accept stays, and the drain reports why, unless
 //! enough other replicas run on nodes that are not drained. A task that violates its constraints leaves in any case.
 //!
-//! Tasks that are pinned to a target node are not handled here, because they cannot move.
+//! A replacement's `beside` field names the old task that it replaces. Tasks that are pinned to a target node are not
+//! handled here, because they cannot move.
 
 mod limiter;
 

@@ -1,5 +1,6 @@
-//! Events that no command causes: a new leader, tasks that have waited too long, and storms. Each is detected by
-//! comparing the state with the latest event of its topic, so a new leader does not repeat events.
+//! Events that no command causes: a new leader, tasks that have waited too long, and storms (outages of many nodes at
+//! once). Each is detected by comparing the state with the latest event of its topic, so a new leader does not repeat
+//! events.
 
 use std::collections::BTreeMap;
 

@@ -31,7 +31,7 @@ pub struct Forecast {
     pub preempted: Vec<SlotEffect>,
     /// Slots whose task finds no node, with the reason. Slots that are already pending are not listed.
     pub pending: Vec<SlotEffect>,
-    /// Second copies that have to leave their nodes once the tasks have moved.
+    /// Second copies (replicas of volume data) that have to leave their nodes once the tasks have moved.
     pub second_copies: Vec<CopyMove>,
     /// The simulation reached its limit before the cluster converged.
     pub truncated: bool,

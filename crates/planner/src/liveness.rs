@@ -1,7 +1,8 @@
 //! Node liveness: a ready node whose lease has expired is declared down.
 //!
 //! Nodes that become unreachable together are declared down together, although their leases expire up to one heartbeat
-//! apart. Otherwise the tasks of the first node would be replaced before the storm guard could see the other nodes.
+//! apart. Otherwise the tasks of the first node would be replaced before the outage is recognized as a *storm*: an
+//! outage of many nodes at once, during which replacements are held back.
 
 use std::collections::{BTreeMap, BTreeSet};
 

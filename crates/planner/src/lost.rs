@@ -1,5 +1,5 @@
 //! Declares the tasks of unreachable nodes lost, according to their service's disconnect policy, unless there is a
-//! storm.
+//! storm (an outage of many nodes at once).
 //!
 //! The reason why a task is not replaced yet is computed on request ([`UnreachableTasks`]) and never stored. In a
 //! storm, storing it would need a write for each task of thousands of nodes, just when the managers are busiest.
@@ -50,13 +50,12 @@ impl<'a> UnreachableTasks<'a> {
             return None;
         }
         let (node, service) = (self.state.node(node)?, self.state.service(task.service)?);
-        let LossVerdict::Wait { reason: why, .. } =
-            verdict(service, &self.storms, self.now, task, node)
+        let LossVerdict::Wait { reason, .. } = verdict(service, &self.storms, self.now, task, node)
         else {
             return None;
         };
         let name = &node.name;
-        Some(match why {
+        Some(match reason {
             LossWaitReason::WaitPolicy => {
                 format!("node {name} is down; waits for it (--on-disconnect wait)")
             }

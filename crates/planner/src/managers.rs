@@ -1,4 +1,5 @@
-//! Raft membership rules: which changes to the voters are safe now, and which dead voter a spare should replace.
+//! Raft membership rules: which changes to the voters are safe now, and which dead voter a spare (a non-voting manager)
+//! should replace.
 //!
 //! Only reachable managers count, because a voter that is merely listed does not contribute to a quorum. Every change
 //! needs a reachable majority before it, so that it can commit, and after it, so that later entries can.

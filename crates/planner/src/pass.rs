@@ -1,5 +1,5 @@
-//! One planning pass: runs the stages over the services in scope and then the scheduler, on a speculative copy of the
-//! state (`draft`), and repeats this for the services that changed until nothing changes.
+//! One planning pass. Each *round* runs the stages over the services in scope and then the scheduler, on a speculative
+//! copy of the state (`draft`). Rounds repeat for the services that changed, until nothing changes.
 //!
 //! All work of a pass is bounded. Each service gets only a share of a round's quota, so that a large service cannot
 //! starve the others.
@@ -26,7 +26,7 @@ const MAX_SLOTS_PER_PASS: usize = 10_000;
 const MAX_SLOTS_PER_STAGE: usize = 2_500;
 /// Maximum number of tasks that one pass places or gives a pending reason.
 const MAX_PLACEMENTS: usize = 10_000;
-/// Number of replicas in a pass from which it is cheaper to check all nodes once than the node of each task.
+/// Once a pass has visited this many replicas, checking all nodes once is cheaper than checking the node of each task.
 const NODE_SCAN_THRESHOLD: usize = 256;
 /// Maximum number of rounds before a pass leaves the remaining work to the next pass.
 const MAX_ROUNDS: usize = 24;

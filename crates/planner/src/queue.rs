@@ -1,5 +1,5 @@
-//! Queued changes. A change is applied when its dependencies have met their conditions, and abandoned when a required
-//! dependency fails.
+//! Queued changes: changes of a service that wait for other services. A change is applied when its dependencies have
+//! met their conditions, and abandoned when a required dependency fails.
 //!
 //! *Guarantees.* A change is never applied while a dependency has a waiting queued change of its own. There is no
 //! timeout: a change waits until its dependency makes progress, or until a user withdraws the change.
@@ -88,7 +88,8 @@ fn dependency_status(state: &State, dependency: &ServiceDependency) -> Dependenc
         rollout_status(service, dependency)
             .unwrap_or_else(|| slots_status(state, service, &slots, dependency))
     };
-    // An optional dependency is not worth waiting for a node that may never appear.
+    // If an optional dependency has a task without a node, the change stops waiting, because a suitable node may never
+    // appear.
     let lacks_node = || state.tasks_of_service(service.id).any(is_unplaced);
     match status {
         DependencyStatus::Pending if !dependency.is_required && lacks_node() => {

@@ -1,16 +1,18 @@
 //! Restart and reschedule: handles tasks that ended although they should be running.
 //!
 //! Restart: the task exited by itself, so its restart policy applies and counts an attempt. If the task failed during
-//! an update that has stopped advancing, its slot returns to the previous revision, provided that the restart condition
-//! requires a successor at all, or that the update stopped a running task for it.
+//! an update that has stopped advancing, its slot returns to the previous revision. That happens only if the restart
+//! condition requires a successor, or if the update stopped a running task to make way for the failed one.
 //!
 //! Reschedule: the task's node was lost. That is not the task's failure and costs no attempt.
 //!
 //! In both cases the successor is created at once and prepared while it waits. This stage also sets it to run when its
-//! delay has elapsed and no other task in the slot may be alive. A replacement that ends while the old task still runs
-//! is followed by another replacement, as long as the update needs one. If the old task ends, its replacement takes
-//! over. If a task could not even start, preparation is the step that fails, so its successor is not scheduled before
-//! its delay has elapsed.
+//! delay has elapsed and no other task in the slot may be alive. If a task could not even start, preparation is the
+//! step that fails, so its successor is not scheduled before its delay has elapsed.
+//!
+//! A *replacement* is a new task that an update or drain starts while the old task still runs; its `beside` field names
+//! the old task. A replacement that ends is shut down (`Withdrawn`), or followed by another as long as the update needs
+//! one. If the old task ends, its replacement takes over.
 
 mod attempts;
 mod backoff;

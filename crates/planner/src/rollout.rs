@@ -87,8 +87,8 @@ fn active_rollout<'a>(view: &StageView<'a>) -> Option<&'a Rollout> {
     view.service.rollout.as_ref().filter(|rollout| !rollout.state.is_over())
 }
 
-/// Returns the slot's last task that ran the previous revision. The history keeps it, because gates compare new tasks
-/// with it.
+/// Returns the slot's last task that ran the previous revision. The history keeps it, because the rollout's gates
+/// (checks that a new task must pass) compare new tasks with it.
 pub(crate) fn gate_baseline<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
     let from = active_rollout(view)?.from;
     let ran = |task: &&Task| task.revision == from && (task.was_healthy() || task.is_unhealthy());

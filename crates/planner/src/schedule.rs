@@ -131,10 +131,11 @@ pub(crate) fn plan(
     placer.output
 }
 
-/// Returns the tasks whose scheduling is delayed, and the other pending tasks in groups. Groups are sorted by highest
-/// priority, then by the service that has waited longest, so that a service that keeps creating tasks cannot starve it,
-/// and then by newest revision, so that failing tasks of an old revision do not take the capacity of their
-/// replacements.
+/// Returns the tasks whose scheduling is delayed, and the other pending tasks in groups. The groups are sorted by:
+///
+/// 1. highest priority;
+/// 2. the service that has waited longest, so that a service that keeps creating tasks cannot starve the others;
+/// 3. newest revision, so that failing tasks of an old revision do not take the capacity of their replacements.
 fn group_pending_tasks(state: &State, now_ms: u64) -> (Vec<&Task>, Vec<TaskGroup<'_>>) {
     let waiting = state.unassigned_tasks().filter(|task| task.fills_slot());
     let (delayed, waiting): (Vec<&Task>, Vec<&Task>) =
@@ -245,7 +246,8 @@ impl<'a> TaskPlacer<'a> {
 
     fn place_group(&mut self, group: &TaskGroup<'a>) {
         let placement = &group.spec.placement;
-        // These placements are applied one at a time. For example, the first task determines the home of a new volume.
+        // These placements are applied one at a time. For example, the first task determines the node that stores a new
+        // volume (its home).
         let one_by_one = fit::has_extra_requirements(group.spec)
             || fit::uses_fixed_subnets(self.view, group.spec)
             || self.view.uses_volume_objects(group.spec);

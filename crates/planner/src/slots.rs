@@ -1,7 +1,8 @@
 //! A view of a service's tasks as slots, and the collector for the changes that a stage requests.
 //!
 //! A slot is filled by its *active task*. During an update or a drain, a *replacement* may fill the slot alongside it,
-//! and becomes the active task when the old one stops. All other tasks of a slot are stopping or have ended.
+//! and becomes the active task when the old one stops. A replacement's `beside` field names that old task. All other
+//! tasks of a slot are stopping or have ended.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -307,7 +308,8 @@ impl StageSteps {
         self.launches.push(scheduled_at_ms);
     }
 
-    /// Moves a part with this epoch to another node.
+    /// Moves a part (a node-local instance of a volume) to another node. `epoch` identifies the part's authoritative
+    /// copy.
     pub fn move_part(&mut self, volume: String, part: PartName, epoch: u64, to: NodeId) {
         self.moves.push((volume, part, epoch, to));
     }

@@ -17,8 +17,8 @@ fn is_usable(node: &Node) -> bool {
 }
 
 /// Returns whether a replicated service needs no reconciliation: no rollout is in progress, and each slot has exactly
-/// one task, which has the current revision, should run, has not ended, and is on a node where it may stay and has its
-/// data. No stage has work or a timer then. Debug builds run the stages anyway to verify that.
+/// one task. That task must have the current revision, be meant to run and not have ended, and its node must be allowed
+/// to keep it and store its data. No stage has work or a timer then. Debug builds run the stages anyway to verify that.
 pub(crate) fn is_steady(state: &State, service: &Service, all_nodes_usable: bool) -> bool {
     let ServiceMode::Replicated { replicas } = service.mode() else { return false };
     let rolling = service.rollout.as_ref().is_some_and(|r| r.state != RolloutState::Completed);

@@ -160,6 +160,7 @@ impl RaftConfig {
             enable_leader_restore: Some(false),
             // A leader that has lost its quorum pauses its heartbeats periodically. Otherwise the followers that it
             // still reaches could not vote for a new leader, even if they form a quorum with other managers.
+            // A `Mutant` is a deliberate bug that only tests can enable.
             quorum_loss_probe_interval: (!is(Mutant::LeaderWithoutMajority))
                 .then(|| millis(self.timing.election_max * 5 / 2)),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.jittered_snapshot_entries()),

@@ -57,19 +57,20 @@ pub fn records(bytes: &[u8]) -> (usize, SegmentEnd) {
     });
     let end = match stop {
         ScanEnd::Sealed | ScanEnd::Clean { .. } => SegmentEnd::Intact,
-        ScanEnd::Torn { end, dirty_end: dirty } => {
-            assert!(end < dirty && dirty <= bytes.len());
+        ScanEnd::Torn { end, dirty_end } => {
+            assert!(end < dirty_end && dirty_end <= bytes.len());
             SegmentEnd::Torn
         }
-        ScanEnd::Corrupted { offset: at, .. } => {
-            assert!(at <= bytes.len());
+        ScanEnd::Corrupted { offset, .. } => {
+            assert!(offset <= bytes.len());
             SegmentEnd::Corrupted
         }
     };
     (count, end)
 }
 
-/// Frames an arbitrary body as a record with valid checksums. `durable` is the header field of that name.
+/// Frames an arbitrary body as a record with valid checksums. `durable` goes into the record header: it is the number
+/// of bytes of the segment that were synced when the record was written.
 pub fn frame(body: &[u8], durable: u32) -> Vec<u8> {
     let mut out = Vec::with_capacity(record::HEADER_LEN + body.len() + 1);
     let len = u32::try_from(body.len()).unwrap_or(u32::MAX);

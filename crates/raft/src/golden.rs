@@ -93,8 +93,8 @@ fn encoded_samples(version: ClusterVersion) -> Vec<(String, Envelope, Vec<u8>)> 
     samples::commands().into_iter().map(encode).collect()
 }
 
-/// The first byte of a golden line is the oldest command set that contains the command. This release always writes the
-/// set number of 0.3.0 instead.
+/// The first byte of a golden line is the number of the oldest command set (version of the command format) that
+/// contains the command. This release always writes 11, the number of 0.3.0, so the comparison replaces that byte.
 #[test]
 fn commands_of_0_3_0_are_read_and_written_unchanged() {
     let mut samples = encoded_samples(ClusterVersion::V0_3);

@@ -25,6 +25,7 @@ pub(super) const CHANGE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) type MembershipChange = ChangeMembers<u64, Node>;
 
+/// Returns whether the group is in joint consensus. The `Mutant` is a deliberate bug that only tests can enable.
 fn is_joint_config(metrics: &Metrics) -> bool {
     metrics.membership_config.get_joint_config().len() > 1 && !is(Mutant::JointLeftAlone)
 }

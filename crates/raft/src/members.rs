@@ -149,7 +149,8 @@ impl RaftNode {
         if existing.is_some_and(|member| member.voter) {
             return Ok(self.view().applied_index);
         }
-        // An older program stops at the first entry that it cannot read, and would never catch up.
+        // A manager that runs an older release stops at the first entry that it cannot read and would never catch up,
+        // so the wait below also ends when the manager reports an older version.
         let is_older = async {
             loop {
                 tokio::time::sleep(VERSION_POLL_INTERVAL).await;
@@ -166,7 +167,7 @@ impl RaftNode {
             // Remove the rejected manager completely, so that it does not remain a learner.
             let remove = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
             let _ = self.change_membership(remove, false, self.timing().quorum_timeout).await;
-            // It may be upgraded before it tries again.
+            // Forget its version, because the manager may be upgraded before it tries to join again.
             self.peer_versions().forget(id);
             return Err(AttemptError::NotDone(reason));
         }

@@ -261,6 +261,7 @@ where
             }
         };
         sent.fetch_add(1, Ordering::Relaxed);
+        // In the protocol, `commands` holds each manager's version, and `held` its highest acknowledged log position.
         let (commands, held) = (peer_versions.all(), rollback_detector.to_pb());
         std::future::ready(body.map(|body| pb::AppendRequest { to, body, commands, held }))
     });

@@ -193,13 +193,8 @@ impl RaftNode {
             let (config, publisher) = (config.clone(), publisher.clone());
             move || OpenedStorage::open(config, publisher)
         });
-        let OpenedStorage {
-            snapshots,
-            machine,
-            log,
-            log_thread: thread,
-            rollback_detector: recall,
-        } = opening.await.map_err(StartError::raft)??;
+        let OpenedStorage { snapshots, machine, log, log_thread, rollback_detector } =
+            opening.await.map_err(StartError::raft)??;
 
         let runtime = match config.threading {
             ThreadingMode::Dedicated => Some(RaftRuntime::start().map_err(StartError::Runtime)?),
@@ -211,21 +206,21 @@ impl RaftNode {
         let network = PeerClientFactory {
             peers: peers.clone(),
             peer_versions: peer_versions.clone(),
-            rollback_detector: recall.clone(),
+            rollback_detector: rollback_detector.clone(),
         };
         let store = LogStore(log.clone());
         let id = config.node_id.0;
         let starting =
             handle.spawn(async move { Raft::new(id, settings, network, store, machine).await });
         let raft = starting.await.map_err(StartError::raft)?.map_err(StartError::raft)?;
-        handle.spawn(rollback_detection::track_positions(raft.clone(), recall.clone()));
+        handle.spawn(rollback_detection::track_positions(raft.clone(), rollback_detector.clone()));
         let storage = (log.clone(), snapshots.clone());
         let other_voters = rollback_detection::other_voters(&raft, id).await;
         let is_only_voter = other_voters.is_empty();
         let other_voters = (peers.clone(), other_voters);
         let rollback_check = rollback_detection::check_at_startup(
             raft.clone(),
-            recall.clone(),
+            rollback_detector.clone(),
             storage,
             other_voters,
             config.timing.rollback_check_timeout,
@@ -237,14 +232,13 @@ impl RaftNode {
             handle.spawn(rollback_check);
         }
         let (readers, pending_reads) = mpsc::channel(read::MAX_PENDING_READS);
-        let resources =
-            Mutex::new(Some(NodeResources { runtime, log_thread: thread, _lock: lock }));
+        let resources = Mutex::new(Some(NodeResources { runtime, log_thread, _lock: lock }));
         let inner = RaftNodeInner {
             config,
             raft,
             peers,
             peer_versions,
-            rollback_detector: recall,
+            rollback_detector,
             publisher,
             snapshots,
             leadership: watch::Sender::new(LeadershipState::default()),
@@ -266,32 +260,24 @@ impl RaftNode {
         handle: &Handle,
         pending_reads: mpsc::Receiver<ReadWaiter>,
     ) {
-        let RaftNodeInner {
-            config,
-            raft,
-            log,
-            publisher: published,
-            leadership,
-            fatal_error: fatal,
-            ..
-        } = &**inner;
-        let failures = [log.failure(), published.failure.subscribe()];
+        let RaftNodeInner { config, raft, log, publisher, leadership, fatal_error, .. } = &**inner;
+        let failures = [log.failure(), publisher.failure.subscribe()];
         handle.spawn(trigger_snapshots_by_size(
             raft.clone(),
             log.clone(),
-            published.bytes_since_snapshot.subscribe(),
+            publisher.bytes_since_snapshot.subscribe(),
             config.clone(),
         ));
         handle.spawn(retry_failed_snapshots(
             raft.clone(),
-            published.snapshot_failure.subscribe(),
+            publisher.snapshot_failure.subscribe(),
             config.timing.snapshot_retry_delay,
         ));
         handle.spawn(watch_leadership(
             raft.clone(),
             config.timing,
             leadership.clone(),
-            fatal.clone(),
+            fatal_error.clone(),
             failures,
         ));
         handle.spawn(finish_joint_changes(raft.clone(), Arc::downgrade(inner)));
@@ -328,7 +314,7 @@ impl RaftNode {
 
     /// Waits until this manager learns that its log was rolled back, and returns the explanation. Such a manager has not
     /// taken part in consensus since its start, and must never take part again.
-    pub async fn went_back(&self) -> String {
+    pub async fn wait_for_rollback(&self) -> String {
         self.rollback_detector().wait_for_rollback().await
     }
 
@@ -359,8 +345,8 @@ impl RaftNode {
 
     /// Runs a closure on the locally applied state without cloning it. The closure must be short, because it blocks the
     /// publishing of new views.
-    pub fn with_view<T>(&self, with_view: impl FnOnce(&StateView) -> T) -> T {
-        with_view(&self.inner.publisher.view.borrow())
+    pub fn with_view<T>(&self, read: impl FnOnce(&StateView) -> T) -> T {
+        read(&self.inner.publisher.view.borrow())
     }
 
     /// Returns a receiver that gets the last applied index whenever a view is published.
@@ -437,17 +423,17 @@ impl RaftNode {
     /// Stops all threads without notifying openraft first.
     pub(crate) async fn stop(&self) {
         let resources = lock(&self.inner.resources).take();
-        let Some(NodeResources { runtime: threads, log_thread: thread, _lock: lock }) = resources
+        let Some(NodeResources { runtime: raft_runtime, log_thread, _lock: lock }) = resources
         else {
             return;
         };
         let log = self.inner.log.clone();
         let stopping = cluster_daemon::run_blocking(move || {
-            if let Some(runtime) = threads {
+            if let Some(runtime) = raft_runtime {
                 runtime.shutdown();
             }
             log.close();
-            thread.join();
+            log_thread.join();
             drop(lock);
         });
         if let Err(error) = stopping.await {

@@ -59,6 +59,7 @@ pub(crate) struct AckedPosition {
     pub(crate) last_index: u64,
 }
 
+// `pb::Held` is the wire form of an `AckedPosition`.
 impl From<pb::Held> for AckedPosition {
     fn from(held: pb::Held) -> Self {
         Self { term: held.term, last_term: held.last_term, last_index: held.last_index }
@@ -195,8 +196,8 @@ impl RollbackDetector {
 
     /// Writes the positions to the file if they have changed.
     pub(crate) fn persist(&self) -> Result<(), StorageError> {
-        let DetectorInner { disk, dir, persisted: kept, .. } = &*self.0;
-        let mut persisted = lock(kept);
+        let DetectorInner { disk, dir, persisted: persisted_lock, .. } = &*self.0;
+        let mut persisted = lock(persisted_lock);
         let positions = self.positions().clone();
         if positions == *persisted {
             return Ok(());
@@ -258,8 +259,8 @@ fn own_position(log: &RaftLog, snapshots: &SnapshotStore) -> AckedPosition {
     AckedPosition { term, last_term: last.term, last_index: last.index }
 }
 
-/// Runs the rollback check. Lets this manager vote, lead and acknowledge, unless a peer reports a higher position for
-/// it than it has.
+/// Runs the rollback check. Lets this manager vote, lead and acknowledge, unless a peer has recorded a higher position
+/// for this manager than its own log contains.
 pub(super) async fn check_at_startup(
     raft: Raft,
     detector: RollbackDetector,
@@ -268,10 +269,10 @@ pub(super) async fn check_at_startup(
     timeout: Duration,
 ) {
     let own = own_position(&log, &snapshots);
-    let DetectorInner { id, state: standing, contacted: contact, .. } = &*detector.0;
+    let DetectorInner { id, state, contacted: contacted_tx, .. } = &*detector.0;
     let mut queries: FuturesUnordered<_> =
         others.into_iter().map(|other| query_peer(&peers, other, *id)).collect();
-    let mut first_contact = contact.subscribe();
+    let mut first_contact = contacted_tx.subscribe();
     let deadline = async {
         // The channel cannot close, because `detector` owns the sender.
         let _ = first_contact.wait_for(|contacted| *contacted).await;
@@ -282,16 +283,16 @@ pub(super) async fn check_at_startup(
         tokio::select! {
             response = queries.next() => match response {
                 Some(Some(expected)) if expected > own && !is(Mutant::WentBackUnnoticed) => {
-                    standing.send_replace(CheckState::RolledBack(rollback_message(own, expected)));
+                    state.send_replace(CheckState::RolledBack(rollback_message(own, expected)));
                     return;
                 }
-                Some(_) => { contact.send_replace(true); }
+                Some(_) => { contacted_tx.send_replace(true); }
                 None => break,
             },
             () = &mut deadline => break,
         }
     }
-    standing.send_replace(CheckState::Passed);
+    state.send_replace(CheckState::Passed);
     raft.runtime_config().elect(true);
 }
 

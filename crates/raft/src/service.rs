@@ -116,6 +116,8 @@ impl pb::raft_server::Raft for RaftService {
         let requests = request.into_inner().scan((), move |(), message| {
             let decoded = message.and_then(|message| {
                 check_target(own_id, message.to)?;
+                // `held` has each manager's highest acknowledged log position, and `commands` has each manager's
+                // version.
                 node.check_log_not_lost(&message.held)?;
                 peer_versions.record_all(&message.commands);
                 detector.record_all(message.held);
@@ -217,6 +219,7 @@ impl pb::raft_server::Raft for RaftService {
         Ok(Response::new(pb::TransferLeaderResponse { body }))
     }
 
+    /// Returns the highest log position that this manager has recorded for a peer, for that peer's rollback check.
     async fn recall(
         &self,
         request: Request<pb::RecallRequest>,

@@ -20,8 +20,8 @@ const IDLE_THRESHOLD_DIVISOR: u64 = 16;
 const IDLE_PERIOD: Duration = Duration::from_secs(3);
 /// Maximum jitter that each manager adds to `IDLE_PERIOD`.
 const IDLE_JITTER_MS: u64 = 3_000;
-/// A manager is idle if the bytes since the last snapshot grow by at most their number divided by this value. A cluster
-/// with a steady trickle of writes thus gets an idle snapshot at most every 300 s.
+/// A manager is idle if, during `IDLE_PERIOD`, the command bytes since the last snapshot grow by at most 1% (one over
+/// this value). A cluster with a steady trickle of writes thus gets an idle snapshot at most every 300 s.
 const IDLE_GROWTH_DIVISOR: u64 = 100;
 
 impl RaftConfig {

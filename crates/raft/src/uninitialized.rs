@@ -63,7 +63,8 @@ impl RaftNode {
         }
     }
 
-    /// Rejects an append if the leader has recorded a log position for this manager, but this manager is uninitialized.
+    /// Rejects an append if the leader has recorded a log position (`pb::Held`) for this manager, but this manager is
+    /// uninitialized.
     pub(super) fn check_log_not_lost(
         &self,
         positions: &BTreeMap<u64, pb::Held>,

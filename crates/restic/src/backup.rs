@@ -28,7 +28,7 @@ impl ResticRepository {
         Box::pin(self.back_up_dir(label.args(Some(bytes)), dir)).await
     }
 
-    /// Like [`Self::store_dir`], for a member of a snapshot set.
+    /// Like [`Self::store_dir`], for one of several snapshots that are taken at the same time (a [`SnapshotSet`]).
     pub async fn store_set_member(
         &self,
         label: SnapshotLabel<'_>,

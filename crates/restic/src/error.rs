@@ -141,10 +141,10 @@ impl ResticError {
     pub(crate) fn is_lock_failure(&self) -> bool {
         match self {
             Self::Locked { .. } => true,
-            Self::Full { message: said }
-            | Self::Denied { message: said, .. }
-            | Self::Failed { message: said } => {
-                said.contains("<lock/") || said.contains("unable to create lock")
+            Self::Full { message: stderr }
+            | Self::Denied { message: stderr, .. }
+            | Self::Failed { message: stderr } => {
+                stderr.contains("<lock/") || stderr.contains("unable to create lock")
             }
             _ => false,
         }

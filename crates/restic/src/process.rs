@@ -215,13 +215,13 @@ impl ResticRepository {
 impl ResticProcess<'_> {
     /// Waits for restic to exit. Kills it if it stalls or starts futile retries.
     pub async fn wait(&mut self, stream_wait: &StreamWait) -> Result<ResticExit, ResticError> {
-        let Self { repository, child, stderr, is_probe: is_first } = self;
+        let Self { repository, child, stderr, is_probe } = self;
         let timeout = repository.stall_timeout;
-        let timeout = if *is_first { timeout.min(PROBE_TIMEOUT) } else { timeout };
+        let timeout = if *is_probe { timeout.min(PROBE_TIMEOUT) } else { timeout };
         let stalled = wait_for_stall(child.id().unwrap_or_default(), timeout, stream_wait);
         let mut tail = StderrTail::default();
         let exit = async {
-            if !tail.read(stderr, repository, *is_first).await {
+            if !tail.read(stderr, repository, *is_probe).await {
                 child.start_kill()?;
             }
             child.wait().await

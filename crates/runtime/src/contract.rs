@@ -127,10 +127,10 @@ macro_rules! case_list {
 }
 use case_list;
 
-/// Generates a test for each case: `contract_tests!(module_name, make_bench, [any, real, attended])`, where
-/// `make_bench` is a function that returns an `Arc<dyn TestBench>`. The group `any` applies to every runtime, `real` to
-/// runtimes that run real processes, and `attended` to runtimes that can delay a container's command until a user
-/// attaches.
+/// Generates a test for each case: `contract_tests!(module_name, make_bench, [any, real_processes, attended])`, where
+/// `make_bench` is a function that returns an `Arc<dyn TestBench>`. The group `any` applies to every runtime,
+/// `real_processes` to runtimes that run real processes, and `attended` to runtimes that can delay a container's
+/// command until a user attaches.
 #[macro_export]
 macro_rules! contract_tests {
     ($module:ident, $bench:expr, [$($group:ident),+]) => {

@@ -66,7 +66,7 @@ const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Error message for a privileged container on a node that does not allow them.
 const PRIVILEGED_NOT_ALLOWED: &str = "this node runs no privileged containers; start its worker with \
                               --allow-privileged, or add single capabilities and devices instead";
-/// Error message for a toolbox that its task could trace.
+/// Error message for a toolbox (a debug container that joins a task's namespaces) if the task could ptrace it.
 const TOOLBOX_TRACEABLE: &str = "the task has SYS_PTRACE and no AppArmor profile, so it could reach the node's files \
                          through a toolbox; use `exec` without `--toolbox`, or drop the capability";
 
@@ -169,7 +169,8 @@ impl EmbeddedInner {
         Ok(entry.clone())
     }
 
-    /// Returns whether `spec` is a toolbox through which the container that it joins could reach the node's files.
+    /// Returns whether `spec` is a toolbox (debug container) through which its target container could reach the node's
+    /// files. `options.beside` is the PID of the target.
     fn is_traceable_toolbox(&self, spec: &ContainerSpec) -> bool {
         let Some(pid) = spec.options.beside else { return false };
         // A toolbox gets the profile of the container that it joins.

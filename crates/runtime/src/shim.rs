@@ -169,8 +169,8 @@ const HOLD_FLAG: &str = "--hold";
 
 /// Sleeps forever to keep the cgroup of the node's containers alive, because systemd removes an empty cgroup.
 fn hold_cgroup() -> ! {
-    // Use a different process name, so that killing all shims by name spares this process. Shims are replaced, but the
-    // exit of this process would terminate the containers.
+    // Use a different process name, so that killing all shims by name spares this process. A killed shim is replaced,
+    // but the exit of this process would terminate the containers.
     let _ = nix::sys::prctl::set_name(c"containers");
     loop {
         nix::unistd::pause();

@@ -1,8 +1,8 @@
 //! A runtime that starts no processes. Containers are table entries that start, exit and fail according to a
 //! [`SimulationScript`]. Used for scale tests and for testing code that drives a runtime.
 //!
-//! It follows the same contract as the real runtimes, except for behaviour that needs a real process (`caps().real` is
-//! false). Dropping it loses all containers, as a reboot would.
+//! It follows the same contract as the real runtimes, except for behaviour that needs a real process
+//! (`capabilities().real_processes` is false). Dropping it loses all containers, as a reboot would.
 
 mod container;
 mod guards;

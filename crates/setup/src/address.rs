@@ -133,17 +133,17 @@ pub fn route_source(peers: &[String]) -> Option<IpAddr> {
 /// Default listening port of managers.
 pub const MANAGER_PORT: u16 = 7100;
 
-/// Parses a manager's address, given as `IP_HEADER_LEN` or `IP_HEADER_LEN:PORT`.
+/// Parses a manager's address, given as an IP address with an optional port.
 pub fn parse_manager_address(text: &str) -> Result<SocketAddr, String> {
     parse(text, MANAGER_PORT)
 }
 
-/// Parses `IP_HEADER_LEN:PORT`. The port is required, for commands that take several addresses whose ports must be consistent.
+/// Parses `IP:PORT`. The port is required, for commands that take several addresses whose ports must be consistent.
 pub fn parse_with_port(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| "use IP:PORT, such as 10.0.0.1:7100".to_owned())
 }
 
-/// Parses `IP_HEADER_LEN:PORT`, or `IP_HEADER_LEN` with the default port.
+/// Parses `IP:PORT`, or an IP address alone, which gets the default port.
 pub fn parse(text: &str, default_port: u16) -> Result<SocketAddr, String> {
     if let Ok(ip) = text.parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, default_port));

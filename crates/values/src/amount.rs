@@ -168,7 +168,7 @@ pub fn priority(text: &str) -> Result<u32, String> {
     }
 }
 
-/// The number of restarts allowed in one slot.
+/// The number of restarts allowed for one replica (slot).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestartAttempts {
     Unlimited,

@@ -11,7 +11,7 @@ use cluster_pb::types::v1::{Mount, VolumeSpec};
 use super::protection::{PROTECTION_KEYS, ProtectionChange};
 use super::{amount, excerpt};
 
-/// The values of `per=`: each slot or each node has separate data, or all tasks share the data.
+/// The values of `per=`: each slot (replica) or each node has separate data, or all tasks share the data.
 pub const VOLUME_SCOPES: [&str; 3] = ["slot", "node", "all"];
 
 #[derive(Default)]
@@ -36,8 +36,8 @@ pub fn mount(text: &str) -> Result<Mount, String> {
         source,
         target,
         read_only,
-        tmpfs_size: size,
-        volume_size: room,
+        tmpfs_size,
+        volume_size,
         per,
         options,
         subpath,
@@ -53,8 +53,11 @@ pub fn mount(text: &str) -> Result<Mount, String> {
     if target.contains("{{") {
         return Err("target= takes no placeholders; write the path as it is".to_owned());
     }
-    let has_volume_options =
-        per.is_some() || room.is_some() || !options.is_empty() || !subpath.is_empty() || no_copy;
+    let has_volume_options = per.is_some()
+        || volume_size.is_some()
+        || !options.is_empty()
+        || !subpath.is_empty()
+        || no_copy;
     let kind = match kind.unwrap_or("volume").trim().to_ascii_lowercase().as_str() {
         "bind" => Kind::Bind,
         "volume" => Kind::Volume,
@@ -88,7 +91,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
         Kind::Tmpfs if !source.is_empty() => {
             return Err("a tmpfs has no source: leave source= out".to_owned());
         }
-        Kind::Bind | Kind::Volume if size.is_some() => {
+        Kind::Bind | Kind::Volume if tmpfs_size.is_some() => {
             return Err("tmpfs-size= is for type=tmpfs only".to_owned());
         }
         Kind::Bind | Kind::Tmpfs if has_volume_options => {
@@ -102,7 +105,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
         _ => {}
     }
     let volume = VolumeSpec {
-        size_bytes: room.unwrap_or(0),
+        size_bytes: volume_size.unwrap_or(0),
         per: per.unwrap_or_default().to_owned(),
         options,
         protection: protection.for_new_volume(),
@@ -115,7 +118,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
         source: source.to_owned(),
         target: target.to_owned(),
         read_only,
-        size_bytes: size.unwrap_or(0),
+        size_bytes: tmpfs_size.unwrap_or(0),
         subpath: subpath.trim_matches('/').to_owned(),
         no_copy,
         file_mode: 0,

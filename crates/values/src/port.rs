@@ -1,5 +1,5 @@
-//! Parses `--publish`. The short form is `[PUBLISHED:]TARGET[/PROTOCOL]`, where each port may be a range. The long form
-//! is:
+//! Parses `--publish`. The short form is `[PUBLISHED:]TARGET[/PROTOCOL]`, where each port may be a range. In the long
+//! form, `source` selects the source address that tasks see, and `visitor` means the client's own address:
 //!
 //! `published=…,target=…[,protocol=tcp|udp][,mode=ingress|host][,source=visitor|node|proxy-v1|proxy-v2]`
 

@@ -1,5 +1,5 @@
-//! Parses a volume's data protection settings, such as `copies=2` and `backup-every=6h`. Flags, `--mount` and
-//! `driver_opts` use the same keys.
+//! Parses a volume's data protection settings, such as `copies=2` (replicate the volume to a second node) and
+//! `backup-every=6h`. Flags, `--mount` and `driver_opts` use the same keys.
 
 use cluster_model::volume::backups::BackupRetention;
 use cluster_pb::types::v1::VolumeProtection;

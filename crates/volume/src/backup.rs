@@ -1,4 +1,5 @@
-//! Creates, checks and restores backups of volumes with restic.
+//! Creates, checks and restores backups of volumes with restic. A *ticket* is the id of one work order, a *part* is one
+//! instance of a volume, and a *copy* is the data of a part on one node.
 //!
 //! *Flow*: [`run`] starts the jobs that the managers request, and reports their results. Routine backups and checks run
 //! one at a time. Jobs that a stopped task waits for are urgent, and do not queue behind them. A job that is no longer

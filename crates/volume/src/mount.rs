@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use cluster_model::TaskId;
-use cluster_model::spec::{ContainerSpec, Mount as WantedMount};
+use cluster_model::spec::{ContainerSpec, Mount as MountSpec};
 use cluster_model::volume::PartName;
 use cluster_runtime::Mount;
 
@@ -36,7 +36,7 @@ pub fn mount(
     volumes: &LocalVolumes,
     task: TaskVolumes<'_>,
     name: &str,
-    spec: &WantedMount,
+    spec: &MountSpec,
 ) -> Result<Mount, MountError> {
     let (target, ro) = (PathBuf::from(&spec.target), spec.read_only);
     let options = &task.container.options;

@@ -1,4 +1,4 @@
-//! Copies the data of volumes with rsync, between nodes or between two copies on one node.
+//! Copies the data of volumes with rsync, between nodes or between two directories on one node.
 
 pub(crate) mod frames;
 pub(crate) mod mtime;
@@ -14,7 +14,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use crate::error::TransferError;
 use crate::volumes::LocalVolumes;
 
-/// Transfers the data of a part to the destination that the managers ordered.
+/// Transfers the data of a part (one instance of a volume) to the destination that the managers ordered.
 #[async_trait]
 pub trait PartSender: Send + Sync {
     /// Returns when all data is on the destination's disk. Cancel-safe.

@@ -1,4 +1,7 @@
 //! The shared state of a node's volumes: the managers' work orders, and the results to report.
+//!
+//! A *ticket* is the id of a work order, a *part* is one instance of a volume, and a *copy* is the data of a part on
+//! one node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -82,8 +85,8 @@ pub(crate) struct WorkResults {
     /// The error of each transfer, keyed by [`transfer_key`]. An empty string means success.
     pub sent: BTreeMap<(u64, bool), String>,
     pub discarded: Vec<pb::PartCopy>,
-    /// Tickets of the parts that the destination has except for the latest changes, newest last. They are kept
-    /// separately, because no work order lists such a part while its tasks are stopping.
+    /// Tickets of the transfers that have copied all data except the latest changes, newest last. They are kept
+    /// separately from `sent`, because no work order lists such a transfer while its tasks are stopping.
     precopied: VecDeque<u64>,
     /// The results of backups, checks and restores, keyed by ticket.
     finished: BTreeMap<u64, pb::FinishedWork>,

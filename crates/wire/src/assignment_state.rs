@@ -19,6 +19,7 @@ pub struct AssignmentState {
     pub service: ServiceId,
     pub revision: u32,
     pub desired: DesiredState,
+    /// The Raft index at which the task was removed from load balancing, or 0 if it never served.
     pub withdrawn: u64,
     pub target_ports: Vec<u16>,
     pub stop_after_ms: u64,

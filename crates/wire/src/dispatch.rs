@@ -1,4 +1,5 @@
-//! Converts the messages between managers and workers: task assignments and status reports.
+//! Converts the messages between managers and workers: task assignments and status reports. A rollout gate holds the
+//! conditions that a new task must meet before it is ready.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Converts objects of the cluster state to the protobuf messages that users and workers receive.
+//! Converts objects of the cluster state to the protobuf messages that users and workers receive. A slot is the stable
+//! position of one replica, which successive tasks occupy. A launch is one run of a scheduled job.
 
 use std::net::Ipv4Addr;
 

@@ -12,8 +12,8 @@ pub trait StateName: Copy + PartialEq {
     fn from_name(name: &str) -> Option<Self>;
 }
 
-/// An object with a string field that holds an `S`. The type selects the field: `task.is(Desired::Running)` reads
-/// `desired_state`, and `task.is(Observed::Running)` reads `observed_state`.
+/// An object with a string field that holds an `S`. The type selects the field: `task.is(DesiredState::Running)` reads
+/// `desired_state`, and `task.is(ObservedState::Running)` reads `observed_state`.
 pub trait HasState<S: StateName> {
     /// Parses the field. Returns `None` for an unknown name.
     fn typed(&self) -> Option<S>;
@@ -33,7 +33,7 @@ pub enum NodeRole {
     Worker,
 }
 
-/// The state of a volume's second copy, without the data that the model attaches to it.
+/// The state of a volume's second copy (its replica on another node), without the data that the model attaches to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyStatus {
     Filling,

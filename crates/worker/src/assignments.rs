@@ -79,6 +79,7 @@ pub struct Assignment {
     pub addresses: Vec<(String, Ipv4Addr)>,
     /// Volumes that are cluster objects. The task's other volumes are plain directories on the node.
     pub volumes: Vec<AssignedVolume>,
+    /// The rollout gate that is configured for the task, if any.
     pub gate: Option<RolloutGate>,
     /// The spec, which the tasks of a revision share. [`store`] writes it only once.
     pub spec: Arc<TaskSpec>,
@@ -110,7 +111,7 @@ impl AssignmentTable {
     /// Returns a digest of the table, so that a manager can skip resending assignments that this node already has.
     pub fn digest(&self) -> Vec<u8> {
         assignment_state::digest(self.tasks.values().map(|assignment| {
-            let held = AssignmentState {
+            let state = AssignmentState {
                 service: assignment.service,
                 revision: assignment.revision,
                 desired: assignment.desired,
@@ -118,7 +119,7 @@ impl AssignmentTable {
                 target_ports: assignment.target_ports.clone(),
                 stop_after_ms: assignment.stop_after_ms,
             };
-            (assignment.task, held)
+            (assignment.task, state)
         }))
     }
 }

@@ -1,4 +1,5 @@
-//! Forwards the output of this node's tasks to log targets.
+//! Forwards the output of this node's tasks to log targets: Loki, OTLP or syslog servers. A `pb::LogOrder` is the
+//! configuration of one target.
 //!
 //! *Flow*: each target has its own [`sender`]. The sender reads a [`batch`] from the log files, delivers it
 //! ([`delivery`]) through a [`client`], and records its progress in a [`checkpoint`]. The log files are the only

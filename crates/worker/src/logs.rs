@@ -1,5 +1,6 @@
 //! Streams task logs to a manager's clients. For each request, the worker opens a stream to the requesting manager over
-//! a separate connection, so that a slow reader's unread data cannot block the session's heartbeats.
+//! a separate connection, so that a slow reader's unread data cannot block the session's heartbeats. Each task's most
+//! recent output, its [`last_lines`], is also replicated to another worker, the *keeper*.
 //!
 //! Long lines, which the runtime stores as several records, are reassembled before they are sent.
 //!
@@ -137,7 +138,7 @@ struct LogResponseStream {
 
 impl LogResponseStream {
     /// Sends the lines in batches of bounded size.
-    async fn lines(&self, lines: Vec<pb::LogLine>) -> bool {
+    async fn send_lines(&self, lines: Vec<pb::LogLine>) -> bool {
         for batch in batches(lines) {
             if !self.send(batch, String::new()).await {
                 return false;
@@ -192,7 +193,7 @@ async fn publish(
             merge_sorted(stream::iter(streams).boxed(), |line| line.unix_nanos, idle_timeout);
         let mut lines = lines.ready_chunks(MAX_BATCH_LINES);
         while let Some(ready) = lines.next().await {
-            if !response.lines(ready).await {
+            if !response.send_lines(ready).await {
                 return;
             }
         }

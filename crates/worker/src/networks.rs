@@ -49,6 +49,7 @@ pub struct NetworkNode {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkService {
     pub name: String,
+    /// Name of the service's stack, if it has one.
     pub application: Option<String>,
     pub created_at_ms: u64,
     /// The service's networks, with the primary network first.

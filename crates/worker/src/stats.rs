@@ -49,7 +49,7 @@ pub struct StatsCollector(Arc<StatsCollectorInner>);
 
 struct StatsCollectorInner {
     node: Arc<Node>,
-    roster: TaskInfoMap,
+    task_info: TaskInfoMap,
     node_metrics: bool,
     usage: watch::Sender<Arc<ResourceUsage>>,
     watched_until: Mutex<Option<Instant>>,
@@ -60,10 +60,10 @@ struct StatsCollectorInner {
 }
 
 impl StatsCollector {
-    pub fn new(node: Arc<Node>, roster: TaskInfoMap, node_metrics: bool) -> Self {
+    pub fn new(node: Arc<Node>, task_info: TaskInfoMap, node_metrics: bool) -> Self {
         Self(Arc::new(StatsCollectorInner {
             node,
-            roster,
+            task_info,
             node_metrics,
             usage: watch::Sender::default(),
             watched_until: Mutex::default(),
@@ -136,7 +136,7 @@ impl StatsCollector {
         let samples = counters.inspect_err(|error| log_error(error)).ok()?.into_iter().filter_map(
             |counters| {
                 Some(ContainerSample::new(
-                    self.0.roster.get(counters.id.as_str().parse().ok()?)?,
+                    self.0.task_info.get(counters.id.as_str().parse().ok()?)?,
                     counters,
                 ))
             },

@@ -71,7 +71,7 @@ pub(crate) fn task_volumes(assignment: &Assignment) -> TaskVolumes<'_> {
     }
 }
 
-/// Returns the volume copies that the task's container uses, or `None` if it uses none.
+/// Returns the node-local volume data that the task's container uses, or `None` if it uses none.
 pub(crate) fn attachment(data: &DataDir, assignment: &Assignment) -> Option<VolumeAttachment> {
     let slot = format!("{}.{}", assignment.service_name, assignment.slot);
     VolumeAttachment::for_task(&data.volumes(), slot, &assignment.volumes)
@@ -90,7 +90,7 @@ pub(crate) fn snapshot_before_start(volumes: &LocalVolumes, assignment: &Assignm
 /// on error.
 pub async fn serve_peers(
     volumes: Arc<LocalVolumes>,
-    copies: Arc<ReplicationService>,
+    replication: Arc<ReplicationService>,
     logs: Arc<LogService>,
 ) -> io::Result<()> {
     let socket = volumes.node.dirs.worker_socket();
@@ -107,7 +107,7 @@ pub async fn serve_peers(
                 continue;
             }
         };
-        let (copies, logs) = (copies.clone(), logs.clone());
+        let (replication, logs) = (replication.clone(), logs.clone());
         tokio::spawn(async move {
             let result = match IncomingConnection::read(stream).await {
                 Ok(opened) if opened.request_line == last_lines::PREAMBLE => {
@@ -120,7 +120,7 @@ pub async fn serve_peers(
                 }
                 // The peer closed the connection without sending a request.
                 Ok(opened) if opened.request_line.is_empty() => return,
-                Ok(opened) => copies.serve_incoming(opened).await,
+                Ok(opened) => replication.serve_incoming(opened).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = result {

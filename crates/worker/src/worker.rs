@@ -34,7 +34,8 @@ use crate::scraping::MetricsEndpoint;
 use crate::stats::StatsCollector;
 use crate::task::{self, SupervisorContext, TaskSupervisors};
 
-/// Name of the async task that runs the session. Its only possible error is [`crate::managers::session::Removed`].
+/// Name of the async task that runs the session. Its only possible error is
+/// [`crate::managers::session::NodeRemovedError`].
 pub const SESSION_TASK: &str = "session";
 
 /// The identity, configuration and drivers that a worker starts with.
@@ -81,7 +82,7 @@ pub enum WorkerStartError {
 }
 
 /// Spawns the worker's async tasks in `scope`. A fatal error triggers [`Scope::failed`].
-pub async fn start(setup: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, WorkerStartError> {
+pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, WorkerStartError> {
     let WorkerConfig {
         data,
         tls,
@@ -91,10 +92,10 @@ pub async fn start(setup: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, W
         allowed_binds,
         legacy_defaults,
         backup_bandwidth_kib,
-        drivers: parts,
+        drivers,
         ingress,
         node_metrics,
-    } = setup;
+    } = config;
     let labels = description.labels.iter().map(|(name, value)| (name.clone(), value.clone()));
     let node = Arc::new(Node {
         id: tls.identity().node_id.clone(),
@@ -104,7 +105,7 @@ pub async fn start(setup: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, W
         allowed_binds,
         legacy_defaults,
         backup_bandwidth_kib,
-        drivers: parts,
+        drivers,
         health: NodeHealth::default(),
         advertised: AdvertisedState {
             address: watch::Sender::new(description.address.clone()),
@@ -158,7 +159,7 @@ pub async fn start(setup: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, W
         last_received: tokio::time::Instant::now(),
         node,
         supervision: shared,
-        kept_images: worker.revision_images.clone(),
+        revision_images: worker.revision_images.clone(),
         watchdog: worker.watchdog.clone(),
         stats: worker.stats.clone(),
         tls,
@@ -170,7 +171,7 @@ pub async fn start(setup: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, W
         tasks,
         endpoints,
         scope: scope.child("sessions"),
-        programs: Arc::new(ExecPool::new(scope.child("programs"))),
+        exec_pool: Arc::new(ExecPool::new(scope.child("programs"))),
     };
     scope.spawn(SESSION_TASK, OnError::Shutdown, async move {
         match agent.run().await {

@@ -51,7 +51,7 @@ impl Client {
         self.may_support(ClusterVersion::V0_3)
     }
 
-    /// Returns false if the current manager is known to be too old for second copies, snapshots and backups.
+    /// Returns false if the current manager is known to be too old for volume replication, snapshots and backups.
     pub fn protects_volumes(&self) -> bool {
         self.may_support(ClusterVersion::V0_3)
     }
@@ -66,7 +66,7 @@ impl Client {
         self.may_support(ClusterVersion::V0_3)
     }
 
-    /// Fails if the managers are too old for second copies, snapshots and backups. Commands call this before they
+    /// Fails if the managers are too old for volume replication, snapshots and backups. Commands call this before they
     /// prompt, so that the user does not confirm an unsupported operation.
     pub async fn refuse_unless_protects_volumes(&mut self) -> Result<(), Error> {
         self.get_data_settings(GetDataSettingsRequest { stale: true }).await.map(drop).map_err(|error| {

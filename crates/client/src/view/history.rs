@@ -1,4 +1,5 @@
-//! JSON views of a service's history: revisions, rollouts, job runs, events and explanations.
+//! JSON views of a service's history: revisions, rollouts, job runs, events and explanations. A slot is the stable
+//! position of one replica, which successive tasks occupy.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;

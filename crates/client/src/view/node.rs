@@ -134,7 +134,7 @@ pub struct ClusterView {
     pub managers: Vec<ManagerView>,
     /// SHA-256 of the state at `index`.
     pub state_hash: String,
-    /// Time after which an unreachable voter is replaced by a spare; 0 disables this.
+    /// Time after which an unreachable voter is replaced by a spare (a non-voting manager); 0 disables this.
     pub replace_dead_managers_after_ms: u64,
     /// Interval of scheduled snapshots; 0 disables them.
     pub snapshot_every_ms: u64,

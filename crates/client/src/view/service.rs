@@ -153,7 +153,7 @@ pub struct PortView {
     pub protocol: &'static str,
     /// `ingress` (every worker) or `host` (the task's own node)
     pub mode: &'static str,
-    /// The client address that tasks see: `visitor`, `node`, `proxy-v1`, `proxy-v2`
+    /// The source address that tasks see: `visitor` (the client's own), `node`, `proxy-v1` or `proxy-v2`.
     pub source: &'static str,
 }
 

@@ -106,8 +106,8 @@ impl DataDirs {
                 outer if outer == path => "",
                 outer => path.strip_prefix(outer)?.strip_prefix('/')?,
             };
-            let BackingVolume { volume, exists: is_there } = backing;
-            Some(DataDir { volume: volume.clone(), subpath: subpath.to_owned(), exists: *is_there })
+            let BackingVolume { volume, exists } = backing;
+            Some(DataDir { volume: volume.clone(), subpath: subpath.to_owned(), exists: *exists })
         })
     }
 

@@ -53,7 +53,8 @@ pub fn may_have_ignored_labels(services: &[pb::Service], spec: &pb::ServiceSpec)
         })
 }
 
-/// Adds [`COMPOSE_RULES_LABEL`], unless the label would change the meaning of the same file in the next deploy.
+/// Adds [`COMPOSE_RULES_LABEL`], unless the service relies on the rules of 0.2.0. With the label, the next deploy of
+/// the same file would apply the Traefik labels or the socket mount that were ignored so far.
 ///
 /// A job gets no label. A client of 0.3.0 would remove it, and that change would run the job again.
 pub fn add_rules_label(member: &mut StackService, services: &[pb::Service], mounts_socket: bool) {

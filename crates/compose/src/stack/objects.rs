@@ -99,8 +99,8 @@ impl<'a> StackObjects<'a> {
         container.map(|container| container.env.as_slice()).unwrap_or_default()
     }
 
-    /// Returns whether a mount of the Docker socket is omitted, because 0.2.0 may have ignored it and the file sets no
-    /// API scope.
+    /// Returns whether a mount of the Docker socket is omitted. That is the case if 0.2.0 may have deployed the service
+    /// and ignored the mount, and the file does not opt in with the Docker API label.
     pub fn omits_docker_socket(&self, key: &str) -> bool {
         let declared = self.declaration("services", key);
         let scope =
@@ -278,7 +278,8 @@ impl<'a> StackObjects<'a> {
             FileKind::Secret => content,
             FileKind::Config => ensure_non_empty(content),
         };
-        // A secret without placeholders was stored as a plain secret, and cannot become a template.
+        // A secret without placeholders is not marked as a template, because it may already be stored as a plain
+        // secret, which cannot become a template.
         template &= kind == FileKind::Config || content.windows(2).any(|pair| pair == b"{{");
         let location = declared.node.location.clone();
         self.file_names.insert((kind, name.clone()));

@@ -55,12 +55,13 @@ pub fn resolve_references(
         }
         let Some(member) = positions.get(*key).map(|index| &mut members[*index]) else { continue };
         member.dependencies.retain(|dep| dep.is_required || positions.contains_key(&dep.service));
-        for ServiceDependency { service: on, condition: until, .. } in member.dependencies.clone() {
-            let Some(other) = positions.get(&on).map(|index| &mut members[*index]) else {
+        for ServiceDependency { service: dependency, condition, .. } in member.dependencies.clone()
+        {
+            let Some(other) = positions.get(&dependency).map(|index| &mut members[*index]) else {
                 let source = field.get("depends_on").unwrap_or(field.clone());
-                return Err(absent_service_error(&source, &on, services));
+                return Err(absent_service_error(&source, &dependency, services));
             };
-            if until == DependencyCondition::Completed {
+            if condition == DependencyCondition::Completed {
                 deploy::convert_to_job(&mut other.spec);
             }
         }

@@ -7,9 +7,10 @@
 //!
 //! *Guarantees.* Labels never make a file invalid: a label that cannot be converted produces a notice. No route serves
 //! a URL with less protection than Traefik gave it, as far as the file shows. A Traefik that already runs in the
-//! cluster keeps running and serving its labels until the file sets `x-own-traefik: replace`. Until then, unchanged
-//! labels do not create the first route of a service that 0.2.0 may have deployed, because 0.2.0 ignored them and the
-//! service may be private.
+//! cluster keeps running and serving its labels until the file sets `x-own-traefik: replace`.
+//!
+//! Release 0.2.0 ignored Traefik labels, so a service that it may have deployed could be private. Without
+//! `x-own-traefik: replace`, such a service gets its first route only when its labels change.
 
 mod labels;
 mod middlewares;

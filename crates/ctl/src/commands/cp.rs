@@ -103,9 +103,9 @@ async fn copy_from_task(
     {
         return Err(Error::refused(format!("there is no folder {to}")));
     }
-    let UnpackTarget { dir: folder, name } =
+    let UnpackTarget { dir: target_dir, name } =
         unpack_target(path, &resolve_local_dest(to, dest_kind)?, dest_kind);
-    container.copy(pack(name), LocalEndpoint::unpack_into(folder.into(), args.archive)?).await
+    container.copy(pack(name), LocalEndpoint::unpack_into(target_dir.into(), args.archive)?).await
 }
 
 async fn copy_to_task(
@@ -139,10 +139,13 @@ async fn copy_to_task(
     {
         return Err(Error::refused(format!("the container has no folder {path}")));
     }
-    let UnpackTarget { dir: folder, name } =
+    let UnpackTarget { dir: target_dir, name } =
         unpack_target(&absolutize_dot_dot(from), &dest.path, dest.kind);
     container
-        .copy(unpack(folder), LocalEndpoint::pack_from(from.into(), name.into(), args.follow_link)?)
+        .copy(
+            unpack(target_dir),
+            LocalEndpoint::pack_from(from.into(), name.into(), args.follow_link)?,
+        )
         .await
 }
 

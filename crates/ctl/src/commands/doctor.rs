@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use cluster_client::Error;
 use cluster_identity::{CaDigest, JoinToken};
 use cluster_setup::preflight::{
-    DaemonRole as Checked, PreflightFinding, PreflightOptions, Severity, Subnet, format_findings,
+    DaemonRole, PreflightFinding, PreflightOptions, Severity, Subnet, format_findings,
     max_severity, run_checks,
 };
 use serde::Serialize;
@@ -73,8 +73,8 @@ struct DoctorView {
 
 pub async fn run(args: &DoctorArgs, invocation: &mut Invocation) -> Result<i32, Error> {
     let roles = match args.role {
-        Some(DoctorRole::Manager) => vec![Checked::Manager],
-        Some(DoctorRole::Worker) => vec![Checked::Worker],
+        Some(DoctorRole::Manager) => vec![DaemonRole::Manager],
+        Some(DoctorRole::Worker) => vec![DaemonRole::Worker],
         None => installed_roles(&binary_dirs()),
     };
     let ca = args.token_file.as_deref().map(read_ca_digest).transpose()?;
@@ -115,11 +115,11 @@ fn binary_dirs() -> Vec<PathBuf> {
 }
 
 /// Returns the roles whose daemons are installed, or both roles if neither daemon is.
-fn installed_roles(directories: &[PathBuf]) -> Vec<Checked> {
-    let all = [Checked::Manager, Checked::Worker];
+fn installed_roles(directories: &[PathBuf]) -> Vec<DaemonRole> {
+    let all = [DaemonRole::Manager, DaemonRole::Worker];
     let is_installed =
-        |role: &Checked| directories.iter().any(|path| path.join(role.binary_name()).is_file());
-    let installed: Vec<Checked> = all.into_iter().filter(is_installed).collect();
+        |role: &DaemonRole| directories.iter().any(|path| path.join(role.binary_name()).is_file());
+    let installed: Vec<DaemonRole> = all.into_iter().filter(is_installed).collect();
     if installed.is_empty() { all.into() } else { installed }
 }
 
@@ -136,18 +136,18 @@ fn read_ca_digest(path: &Path) -> Result<CaDigest, Error> {
 mod tests {
     use std::net::TcpListener;
 
-    use super::{Checked, installed_roles};
+    use super::{DaemonRole, installed_roles};
     use crate::testing::{ca, clusterctl, context};
 
     #[test]
     fn only_installed_roles_are_checked_by_default() {
         let directory = tempfile::tempdir().unwrap();
         let roles = || installed_roles(&[directory.path().to_owned()]);
-        assert_eq!(roles(), [Checked::Manager, Checked::Worker]);
+        assert_eq!(roles(), [DaemonRole::Manager, DaemonRole::Worker]);
         std::fs::write(directory.path().join("cluster-manager"), "").unwrap();
-        assert_eq!(roles(), [Checked::Manager]);
+        assert_eq!(roles(), [DaemonRole::Manager]);
         std::fs::write(directory.path().join("cluster-worker"), "").unwrap();
-        assert_eq!(roles(), [Checked::Manager, Checked::Worker]);
+        assert_eq!(roles(), [DaemonRole::Manager, DaemonRole::Worker]);
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! `explain SERVICE|TASK|STACK`: shows why tasks run on their nodes or remain pending, and their history.
+//! `explain SERVICE|TASK|STACK`: shows why tasks run on their nodes or remain pending, and their history. A *slot* is
+//! one replica of a service, which successive tasks fill.
 
 use cluster_client::view::{ExplainView, SlotView, TaskView};
 use cluster_client::{Client, Error};
@@ -8,7 +9,7 @@ use cluster_wire::Code;
 use cluster_wire::states::{HasState, ObservedState};
 
 use crate::commands::service::image_hints::{image_hint, lacks_image};
-use crate::commands::service::ls::replicas;
+use crate::commands::service::ls::format_replicas;
 use crate::commands::stack::{is_complete, queue, stack_of};
 use crate::invocation::Invocation;
 use crate::output::OutputFormat;
@@ -105,7 +106,7 @@ async fn explain_stack(args: &ExplainArgs, client: &mut Client) -> Result<Vec<St
         let response = client.explain(request).await?;
         let view = with_image_advice(response, client).await.into();
         let is_complete = is_complete(&service);
-        let state = replicas(&service.into(), client.clock().now_ms());
+        let state = format_replicas(&service.into(), client.clock().now_ms());
         members.push(StackMember { view, state, is_complete });
     }
     Ok(members)
@@ -155,9 +156,9 @@ fn format_service(view: &ExplainView, now: u64) -> Vec<String> {
     lines
 }
 
-fn format_slot(format_slot: &SlotView, service: &str, now: u64) -> Vec<String> {
+fn format_slot(slot: &SlotView, service: &str, now: u64) -> Vec<String> {
     let mut lines = Vec::new();
-    match &format_slot.task {
+    match &slot.task {
         Some(task) => {
             let location = match task.node.as_str() {
                 "" => "on no node".to_owned(),
@@ -169,17 +170,17 @@ fn format_slot(format_slot: &SlotView, service: &str, now: u64) -> Vec<String> {
                 task.name, task.id, task.observed_state
             ));
         }
-        None => lines.push(format!("{service}.{} has no task", format_slot.slot)),
+        None => lines.push(format!("{service}.{} has no task", slot.slot)),
     }
     // If the task is not running yet, the verdict below gives the reason.
-    let running = format_slot.task.as_ref().filter(|task| task.is(ObservedState::Running));
+    let running = slot.task.as_ref().filter(|task| task.is(ObservedState::Running));
     if let Some(task) = running.filter(|task| !task.message.is_empty()) {
         lines.push(format!("  but:    {}", one_line(&task.message)));
     }
-    if !format_slot.verdict.is_empty() {
-        lines.push(format!("  why:    {}", one_line(&format_slot.verdict)));
+    if !slot.verdict.is_empty() {
+        lines.push(format!("  why:    {}", one_line(&slot.verdict)));
     }
-    for obstacle in &format_slot.obstacles {
+    for obstacle in &slot.obstacles {
         let examples = match obstacle.examples.as_slice() {
             [] => String::new(),
             names => format!(" (such as {})", names.join(", ")),
@@ -188,9 +189,9 @@ fn format_slot(format_slot: &SlotView, service: &str, now: u64) -> Vec<String> {
         let reason = one_line(&obstacle.why);
         lines.push(format!("  no:     {} node{plural}: {reason}{examples}", obstacle.nodes));
     }
-    lines.extend(format_slot.remedies.iter().map(|text| format!("  helps:  {}", one_line(text))));
+    lines.extend(slot.remedies.iter().map(|text| format!("  helps:  {}", one_line(text))));
     lines.extend(
-        format_slot.history.iter().map(|task| format!("  before: {}", format_past_task(task, now))),
+        slot.history.iter().map(|task| format!("  before: {}", format_past_task(task, now))),
     );
     lines
 }

@@ -1,4 +1,5 @@
-//! `import docker [APPLICATION]`
+//! `import docker [APPLICATION]`. An *application* is a Swarm stack, a Compose project, or a standalone service or
+//! container. A *move* migrates it into the cluster (`--go`) or back to Docker (`--back`).
 
 mod frontend;
 pub mod helper;
@@ -49,7 +50,7 @@ pub struct ImportDockerArgs {
     overwrite_changes: bool,
 
     #[command(flatten)]
-    moving: MoveArgs,
+    move_args: MoveArgs,
 
     /// Directory for the Compose files and the state of moves
     #[arg(long, value_name = "DIR", default_value = "import")]
@@ -108,9 +109,9 @@ async fn run_move(
         go: args.go,
         keep_old_data: args.keep_old_data,
         overwrite_changes: args.overwrite_changes,
-        data_from: args.moving.data_from.clone(),
-        use_existing: args.moving.use_existing.clone(),
-        wait_timeout: args.moving.wait_timeout,
+        data_from: args.move_args.data_from.clone(),
+        use_existing: args.move_args.use_existing.clone(),
+        wait_timeout: args.move_args.wait_timeout,
         dir: args.dir.clone(),
         host: args.host.clone(),
     };

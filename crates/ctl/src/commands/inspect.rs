@@ -20,7 +20,7 @@ pub struct ObjectInspectArgs {
     kind: Option<ObjectKind>,
 
     #[command(flatten)]
-    focus: DockerInspectArgs,
+    docker: DockerInspectArgs,
 
     #[command(flatten)]
     show: OutputArgs,
@@ -33,11 +33,11 @@ enum ObjectKind {
 }
 
 pub async fn run(args: &ObjectInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let (object, focus, show) = (args.object.clone(), args.focus.clone(), args.show.clone());
+    let (object, focus, show) = (args.object.clone(), args.docker.clone(), args.show.clone());
     if args.kind != Some(ObjectKind::Node) {
         let service = service::Inspect {
             services: vec![object.clone()],
-            focus: focus.clone(),
+            docker: focus.clone(),
             show: show.clone(),
         };
         match service::inspect(&service, invocation).await {
@@ -45,7 +45,7 @@ pub async fn run(args: &ObjectInspectArgs, invocation: &mut Invocation) -> Resul
             result => return result,
         }
     }
-    let node = node::Inspect { nodes: vec![object], focus, show };
+    let node = node::Inspect { nodes: vec![object], docker: focus, show };
     node::inspect(&node, invocation).await.map_err(|error| match error.code {
         Some(Code::NotFound) if args.kind.is_none() => Error {
             message: format!("this cluster has no service or node `{}`", one_line(&args.object)),

@@ -1,4 +1,5 @@
-//! `lab …`: a thin wrapper around `cluster-lab`. All commands are synchronous and require root.
+//! `lab …`: manages labs (test clusters on this host) as a thin wrapper around `cluster-lab`. All commands are
+//! synchronous and require root.
 
 mod chaos;
 pub(super) mod context;

@@ -1,4 +1,6 @@
 //! `manager ls|promote|demote|rm`
+//!
+//! A *spare* is a non-voting manager.
 
 mod ls;
 mod membership;

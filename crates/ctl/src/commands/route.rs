@@ -52,7 +52,7 @@ pub struct RouteHostArgs {
 #[derive(Debug, clap::Args)]
 pub struct RouteLogsArgs {
     #[command(flatten)]
-    of: RouteHostArgs,
+    route: RouteHostArgs,
 
     #[command(flatten)]
     lines: logs::AccessLogArgs,
@@ -61,7 +61,7 @@ pub struct RouteLogsArgs {
 #[derive(Debug, clap::Args)]
 pub struct RoutePauseArgs {
     #[command(flatten)]
-    of: RouteHostArgs,
+    route: RouteHostArgs,
 
     /// Message that clients see
     #[arg(long, value_name = "TEXT")]
@@ -71,7 +71,7 @@ pub struct RoutePauseArgs {
 #[derive(Debug, clap::Args)]
 pub struct RouteRetryArgs {
     #[command(flatten)]
-    of: RouteHostArgs,
+    route: RouteHostArgs,
 
     /// The key is compromised: replace the certificate now, and revoke it at its ACME CA
     #[arg(long)]
@@ -84,10 +84,10 @@ pub async fn run(command: &RouteCommand, invocation: &mut Invocation) -> Result<
         RouteCommand::RotateCa(args) => rotate::rotate_ca(args, invocation).await,
         RouteCommand::RotateAcmeKey(args) => rotate::rotate_acme_key(args, invocation).await,
         RouteCommand::Cert(args) => cert::run(args, invocation).await,
-        RouteCommand::Logs(RouteLogsArgs { of, lines }) => {
+        RouteCommand::Logs(RouteLogsArgs { route: of, lines }) => {
             logs::print_route_logs(&of.host, lines, invocation).await
         }
-        RouteCommand::Pause(RoutePauseArgs { of: RouteHostArgs { host }, message }) => {
+        RouteCommand::Pause(RoutePauseArgs { route: RouteHostArgs { host }, message }) => {
             let message = message.clone().unwrap_or_default();
             let request = PauseHostRequest { host: host.clone(), paused: true, message };
             invocation.client()?.pause_host(request).await?;
@@ -98,7 +98,7 @@ pub async fn run(command: &RouteCommand, invocation: &mut Invocation) -> Result<
             invocation.client()?.pause_host(request).await?;
             invocation.printer.data(host)
         }
-        RouteCommand::Retry(RouteRetryArgs { of: RouteHostArgs { host }, new_key }) => {
+        RouteCommand::Retry(RouteRetryArgs { route: RouteHostArgs { host }, new_key }) => {
             let request = RetryRouteCertificateRequest { host: host.clone(), new_key: *new_key };
             invocation.client()?.retry_route_certificate(request).await?;
             invocation.printer.message(if *new_key {

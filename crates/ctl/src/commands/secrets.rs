@@ -124,7 +124,7 @@ pub struct FileUpdateArgs {
     dry_run: DryRun,
 
     #[command(flatten)]
-    patience: WaitArgs,
+    wait: WaitArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -216,7 +216,7 @@ async fn update(
     args: &FileUpdateArgs,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let FileUpdateArgs { name, file, no_roll, patience, .. } = args;
+    let FileUpdateArgs { name, file, no_roll, wait: patience, .. } = args;
     let content = read_secret_content(kind, file, &mut invocation.printer)?;
     let (kind, keep_services) = (file_kind_number(kind), *no_roll);
     let request = UpdateFileRequest { kind, name: name.clone(), content, keep_services };

@@ -14,7 +14,7 @@ pub struct VersionArgs {
     output: OutputFormat,
 
     #[command(flatten)]
-    focus: DockerInspectArgs,
+    docker: DockerInspectArgs,
 }
 
 /// Prints the client's version even if no manager responds.
@@ -30,7 +30,7 @@ pub async fn run(args: &VersionArgs, invocation: &mut Invocation) -> Result<(), 
         Err(error) => (String::new(), Some(error)),
     };
     let printer = &mut invocation.printer;
-    match args.focus.custom_format() {
+    match args.docker.custom_format() {
         Some(shape) => {
             let versions =
                 json!({ "Client": { "Version": local }, "Server": { "Version": server } });

@@ -34,7 +34,7 @@ fn first_positional(args: &[String]) -> Option<&str> {
 }
 
 /// Returns a flag's address without Docker's port. Docker also accepts an interface name, which our daemons do not, so
-/// that becomes the placeholder `IP_HEADER_LEN`.
+/// an interface name is replaced by the placeholder "IP".
 fn address_flag(args: &[String], name: &str) -> Option<String> {
     let address = flag_value(args, name)?;
     let address = address.strip_suffix(":2377").unwrap_or(address);

@@ -1,4 +1,6 @@
 //! Renders progress as lines: the full display for a terminal, and only the changes for other outputs.
+//!
+//! A *slot* is one replica of a service, which successive tasks fill.
 
 use std::collections::BTreeMap;
 

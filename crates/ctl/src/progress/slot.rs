@@ -1,4 +1,6 @@
 //! Tracks one slot: its current task, its failures, and the time of its last progress.
+//!
+//! A *slot* is one replica of a service, which successive tasks fill.
 
 use std::collections::BTreeSet;
 use std::time::Instant;

@@ -19,18 +19,18 @@ fn render(nodes: &[TemplateNode], data: &Value, text: &mut String) -> Result<(),
             TemplateNode::Print(pipeline) => {
                 text.push_str(&format_value(&evaluate(pipeline, data)?))
             }
-            TemplateNode::If { condition: on, then, otherwise } => {
-                let branch = if is_empty(&evaluate(on, data)?) { otherwise } else { then };
+            TemplateNode::If { condition, then, otherwise } => {
+                let branch = if is_empty(&evaluate(condition, data)?) { otherwise } else { then };
                 render(branch, data, text)?;
             }
-            TemplateNode::Range { collection: over, body: each, otherwise } => {
-                match evaluate(over, data)? {
+            TemplateNode::Range { collection, body, otherwise } => {
+                match evaluate(collection, data)? {
                     empty if is_empty(&empty) => render(otherwise, data, text)?,
                     Value::Array(items) => {
-                        items.iter().try_for_each(|item| render(each, item, text))?;
+                        items.iter().try_for_each(|item| render(body, item, text))?;
                     }
                     Value::Object(items) => {
-                        items.values().try_for_each(|item| render(each, item, text))?;
+                        items.values().try_for_each(|item| render(body, item, text))?;
                     }
                     other => {
                         return Err(format!(

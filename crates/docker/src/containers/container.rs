@@ -93,7 +93,8 @@ impl<'a> TaskContainer<'a> {
         }
     }
 
-    /// Checks the exit code too, because a task that fails its initial health checks never reaches `running`.
+    /// Whether the container ever started. The exit code is checked too, because a task that fails its initial health
+    /// checks never reaches `running`.
     fn has_run(&self) -> bool {
         self.task.started_at_ms > 0 || self.task.exit_code.is_some()
     }
@@ -167,8 +168,8 @@ impl<'a> TaskContainer<'a> {
         labels.map(|(key, value)| (key.clone(), value.clone())).chain(swarm_labels).collect()
     }
 
-    /// Returns the host ports and the mesh ports. Mesh ports reach the container too, but have `host` unset because
-    /// they are not bound for this container alone.
+    /// Returns the host ports and the ports of the routing mesh. Mesh ports reach the container too, but have `host`
+    /// unset because they are not bound for this container alone.
     pub fn ports(&self) -> impl Iterator<Item = &'a PortSpec> + use<'a> {
         let mesh_ports = self.service.into_iter().flat_map(|service| &service.ports);
         self.task_spec.host_ports.iter().chain(mesh_ports.filter(|port| !port.host))

@@ -1,4 +1,5 @@
-//! Integrates the usage rates of containers into the counters that Docker's clients expect.
+//! Integrates the usage rates of containers (the protobuf message `InUse`) into the cumulative counters that Docker's
+//! clients expect.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};

@@ -10,7 +10,8 @@ use crate::context::RequestContext;
 use crate::error::DockerError;
 use crate::reply::{self, Reply};
 
-/// Sends the headers immediately: clients treat them as confirmation that the exit will not be missed.
+/// Waits for the container's exit or removal. The response headers are sent immediately, because clients treat them as
+/// confirmation that the exit will not be missed.
 pub async fn wait(ctx: RequestContext) -> Result<Reply, DockerError> {
     let mut objects = ctx.objects().await?;
     let container = super::find(&objects, &ctx.rights, &ctx.name)?;
@@ -52,8 +53,7 @@ fn wait_response(name: &str, exit_code: Option<i32>) -> Value {
     match exit_code {
         Some(code) => json!({ "StatusCode": code }),
         None => {
-            let message =
-                format!("No such container: {name} has ended without an exit code");
+            let message = format!("No such container: {name} has ended without an exit code");
             json!({ "StatusCode": -1, "Error": { "Message": message } })
         }
     }

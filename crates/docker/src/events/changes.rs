@@ -81,8 +81,8 @@ fn container_actions(
     let reached = |state: ContainerState| old_state < Some(state) && after.state() >= state;
     let has_ended = reached(ContainerState::Exited);
     let health = (before.and_then(TaskContainer::health), after.health());
-    // Also emitted for an image's health check, which is only visible until it passes, because proxies wait for this
-    // event.
+    // A running container without a health status counts as healthy: a health check from the image is visible here only
+    // until it passes, and proxies wait for the `healthy` event.
     let is_healthy = after.is_running() && matches!(health.1, None | Some(HealthStatus::Healthy));
     let steps = [
         (reached(ContainerState::Created), "create"),

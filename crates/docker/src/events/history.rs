@@ -21,7 +21,8 @@ use crate::mirror::ClusterSnapshot;
 use crate::retry::RetryState;
 use crate::shared::EngineState;
 
-/// Event kinds whose objects are in the mirror. Their changes after the snapshot's index are derived from the mirror.
+/// Kinds of events about objects in the mirror, the local cache of the cluster state. Changes after the snapshot's
+/// index are derived from the mirror, not from the event log.
 const MIRRORED_KINDS: [&str; 3] = ["service", "rollout", "node"];
 /// Event kinds that are streamed from the event log.
 const STREAMED_KINDS: [&str; 4] = ["network", "volume", "secret", "config"];
@@ -55,9 +56,9 @@ impl EventLogReader {
         let translate = |event: &ClusterEvent| {
             if MIRRORED_KINDS.contains(&event.kind.as_str()) {
                 let EventCursor(index, _) = event.cursor.parse().ok()?;
-                mirrored_ids.event(event).filter(|_| index <= objects.index)
+                mirrored_ids.to_docker_event(event).filter(|_| index <= objects.index)
             } else {
-                ids.event(event)
+                ids.to_docker_event(event)
             }
         };
         let past = pages.iter().flat_map(|page| &page.events).filter_map(translate).collect();
@@ -113,8 +114,8 @@ impl EventLogReader {
         // If the lookup fails, for example during an election, an event without its ID is better than no event.
         let mut current_ids = ObjectIds::fetch(&self.engine.lists).await.unwrap_or_default();
         let translate = |event: &ClusterEvent| match event.action.as_str() {
-            "removed" => self.ids.event(event),
-            _ => current_ids.event(event),
+            "removed" => self.ids.to_docker_event(event),
+            _ => current_ids.to_docker_event(event),
         };
         let events: Vec<DockerEvent> = response.events.iter().filter_map(translate).collect();
         // The ID of an object that is no longer listed is kept until its removal event has been emitted.
@@ -160,7 +161,7 @@ impl ObjectIds {
     }
 
     /// Translates a cluster event. Returns `None` if Docker has no equivalent.
-    fn event(&self, event: &ClusterEvent) -> Option<DockerEvent> {
+    fn to_docker_event(&self, event: &ClusterEvent) -> Option<DockerEvent> {
         let kind =
             MIRRORED_KINDS.into_iter().chain(STREAMED_KINDS).find(|kind| *kind == event.kind)?;
         let kind = if kind == "rollout" { "service" } else { kind };
@@ -191,7 +192,7 @@ mod tests {
             let (kind, action) = (kind.to_owned(), action.to_owned());
             let event =
                 ClusterEvent { kind, action, at_ms, name: "key".into(), ..Default::default() };
-            ids.event(&event).map(|translated| {
+            ids.to_docker_event(&event).map(|translated| {
                 format!("{} {} {}", translated.kind, translated.action, translated.id)
             })
         };

@@ -9,8 +9,8 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_pb::control::v1::exec_request::Item as ToProgram;
-use cluster_pb::control::v1::exec_response::Item as FromProgram;
+use cluster_pb::control::v1::exec_request::Item as RequestItem;
+use cluster_pb::control::v1::exec_response::Item as ResponseItem;
 use cluster_pb::control::v1::{
     EndOfInput, ExecEnded, ExecRequest, ExecResponse, ExecStart, TerminalSize,
 };
@@ -42,6 +42,7 @@ pub struct ExecRelay {
 }
 
 impl ExecRelay {
+    /// Marks the instance as starting and returns its relay. Fails if the instance was started before.
     pub fn claim(
         exec: Arc<ExecInstance>,
         control: Arc<dyn Control>,
@@ -112,18 +113,18 @@ impl ExecRelay {
             let response = response.map_err(|failure| relay_error(&failure.message))?;
             let (channel, bytes) =
                 match response.ok_or_else(|| relay_error("the worker disconnected"))?.item {
-                    Some(FromProgram::Stdout(bytes)) if self.exec.attach_stdout => {
+                    Some(ResponseItem::Stdout(bytes)) if self.exec.attach_stdout => {
                         (StreamChannel::Stdout, bytes)
                     }
-                    Some(FromProgram::Stderr(bytes)) if self.exec.attach_stderr => {
+                    Some(ResponseItem::Stderr(bytes)) if self.exec.attach_stderr => {
                         (StreamChannel::Stderr, bytes)
                     }
-                    Some(FromProgram::Ended(ended)) => return Ok(ended),
-                    Some(FromProgram::Started(_)) => {
+                    Some(ResponseItem::Ended(ended)) => return Ok(ended),
+                    Some(ResponseItem::Started(_)) => {
                         self.exec.state.send_replace(ExecState::Running);
                         continue;
                     }
-                    Some(FromProgram::Credit(bytes)) => {
+                    Some(ResponseItem::Credit(bytes)) => {
                         let capacity = Semaphore::MAX_PERMITS - credit.available_permits();
                         credit
                             .add_permits(usize::try_from(bytes).unwrap_or(capacity).min(capacity));
@@ -163,7 +164,7 @@ async fn write_and_flush(output: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -
 }
 
 /// Returns false if the request could not be sent. The response stream then reports the reason.
-async fn send(requests: &mpsc::Sender<ExecRequest>, item: ToProgram) -> bool {
+async fn send(requests: &mpsc::Sender<ExecRequest>, item: RequestItem) -> bool {
     requests.send(ExecRequest { item: Some(item) }).await.is_ok()
 }
 
@@ -179,11 +180,11 @@ async fn send_input(
         // A read error is treated as the end of input.
         let length = input.read(&mut buffer[..capacity]).await.unwrap_or(0);
         credit.forget_permits(length);
-        if length == 0 || !send(requests, ToProgram::Input(buffer[..length].to_vec())).await {
+        if length == 0 || !send(requests, RequestItem::Input(buffer[..length].to_vec())).await {
             break;
         }
     }
-    send(requests, ToProgram::EndOfInput(EndOfInput {})).await;
+    send(requests, RequestItem::EndOfInput(EndOfInput {})).await;
     pending().await
 }
 
@@ -193,7 +194,7 @@ async fn send_sizes(
 ) -> Infallible {
     while sizes.changed().await.is_ok() {
         let size = *sizes.borrow_and_update();
-        send(requests, ToProgram::Resize(size)).await;
+        send(requests, RequestItem::Resize(size)).await;
     }
     pending().await
 }

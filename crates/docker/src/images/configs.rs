@@ -46,8 +46,8 @@ impl ImageConfigCache {
         objects: &ClusterSnapshot,
         mut containers: Vec<TaskContainer<'_>>,
     ) -> ClusterSnapshot {
-        // The last container of each image is queried. Running containers sort last, because their node must have the
-        // image.
+        // For each image, the node of the container that sorts last is queried. Running containers sort last, because
+        // their node must have the image.
         containers.sort_by_key(|entry| {
             (is_node_ready(entry), entry.is_running(), entry.task.created_at_ms)
         });

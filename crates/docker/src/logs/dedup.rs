@@ -7,8 +7,8 @@ use std::collections::HashMap;
 
 use cluster_pb::control::v1::{LogLine, LogPosition};
 
-/// Number of tasks that are kept on eviction. When twice as many are tracked, the tasks with the oldest last line,
-/// which terminated long ago, are evicted.
+/// Number of tasks that remain after an eviction. Eviction starts at twice this number, and drops the tasks whose last
+/// line is oldest, because they terminated long ago.
 const RETAINED_TASKS: usize = 10_000;
 
 #[derive(Default)]
@@ -74,8 +74,8 @@ mod tests {
         LogLine { task_id: task.to_string(), unix_nanos, text, ..Default::default() }
     }
 
-    fn delivered(delivered: &mut LogDeduplicator, lines: &[LogLine]) -> String {
-        let new = lines.iter().filter(|line| delivered.is_new(line));
+    fn delivered(dedup: &mut LogDeduplicator, lines: &[LogLine]) -> String {
+        let new = lines.iter().filter(|line| dedup.is_new(line));
         new.map(|line| String::from_utf8_lossy(&line.text).into_owned()).collect()
     }
 

@@ -98,8 +98,8 @@ impl ClusterSnapshot {
         ids.filter_map(|id| self.tasks.get(id).map(|task| &**task))
     }
 
-    /// Returns the tasks whose containers the caller may see. Node-scoped callers use the per-node_id index, because
-    /// agents on all nodes poll at the same time.
+    /// Returns the tasks whose containers the caller may see. For a caller that sees only its own node, the index by
+    /// node is used, because agents on all nodes poll at the same time.
     pub fn visible_tasks<'a>(
         &'a self,
         rights: &CallerRights,

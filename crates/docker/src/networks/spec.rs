@@ -55,6 +55,7 @@ struct IpamSpec {
 #[serde(default, rename_all = "PascalCase")]
 struct IpamRange {
     subnet: String,
+    /// Range within the subnet from which Docker would allocate addresses.
     #[serde(rename = "IPRange")]
     part: String,
     gateway: String,

@@ -67,6 +67,7 @@ pub fn insert_defaults(spec: &mut Spec) {
 /// Restores the fields that are newer than the client's API version, which Go clients drop when they post a spec back.
 /// Otherwise `docker service scale` from Docker 20.10 would mount a whole volume instead of its subpath.
 pub fn preserve_newer_fields(sent: &mut Spec, current: &Spec, version: u32) {
+    /// Copies `current` into an empty field that is newer than the client's API version.
     fn carry<T: Clone + Default + PartialEq>(is_newer: bool, sent: &mut T, current: &T) {
         if is_newer && is_empty(sent) {
             sent.clone_from(current);

@@ -10,7 +10,7 @@ use cluster_model::spec::options::{HOST_NETWORK, NO_NETWORK};
 use cluster_model::spec::rollout::PPM;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::restart_policy::Condition;
-use cluster_pb::types::v1::service_spec::Mode as OurMode;
+use cluster_pb::types::v1::service_spec::Mode as ServiceMode;
 use cluster_pb::types::v1::update_policy::{FailureAction, Order};
 use cluster_values::container::{LogOption, log_option};
 
@@ -63,7 +63,7 @@ pub fn convert_service(
         ..Default::default()
     };
     mode(&sent.mode, &mut spec)?;
-    let is_job = matches!(spec.mode(), OurMode::ReplicatedJob | OurMode::GlobalJob);
+    let is_job = matches!(spec.mode(), ServiceMode::ReplicatedJob | ServiceMode::GlobalJob);
     spec.update =
         Some(converter.update_policy("UpdateConfig", sent.update_config.as_ref(), is_job)?);
     spec.rollback =
@@ -96,15 +96,15 @@ fn mode(mode: &Mode, spec: &mut pb::ServiceSpec) -> Result<(), DockerError> {
     let our_mode = match (&mode.replicated, &mode.global, &mode.replicated_job, &mode.global_job) {
         (Some(replicated), None, None, None) => {
             spec.replicas = replicated.replicas.unwrap_or_default();
-            OurMode::Replicated
+            ServiceMode::Replicated
         }
-        (None, Some(_), None, None) => OurMode::Global,
+        (None, Some(_), None, None) => ServiceMode::Global,
         (None, None, Some(job), None) => {
             spec.replicas = job.total_completions.unwrap_or_default();
             spec.max_concurrent = job.max_concurrent.unwrap_or_default().min(spec.replicas);
-            OurMode::ReplicatedJob
+            ServiceMode::ReplicatedJob
         }
-        (None, None, None, Some(_)) => OurMode::GlobalJob,
+        (None, None, None, Some(_)) => ServiceMode::GlobalJob,
         _ => return reject("Mode", "give one of Replicated, Global, ReplicatedJob and GlobalJob"),
     };
     spec.mode = our_mode.into();

@@ -11,6 +11,7 @@ use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::types::v1 as pb;
 use cluster_values::environment::key_of;
 
+/// Copies each listed field from the new spec to the stored spec if it differs from the base spec.
 macro_rules! take_changed {
     ($own:expr, $base:expr, $new:expr; $($field:ident),*) => {
         $(if $new.$field != $base.$field {
@@ -35,8 +36,8 @@ pub fn merge_service(
     base: pb::ServiceSpec,
     mut new: pb::ServiceSpec,
 ) {
-    // A grant is visible to Docker's clients only if it was made through the Docker API, and only then can they revoke
-    // it.
+    // This label grants the service access to the Docker socket. Docker's clients see the label only if it was set
+    // through the Docker API, and only then can they remove it.
     if !base.labels.contains_key(DOCKER_API_LABEL)
         && let Some((label, grant)) = stored.labels.remove_entry(DOCKER_API_LABEL)
     {

@@ -27,7 +27,7 @@ impl PreparedSpec {
         container(&self.spec).map_or("", |container| &container.image)
     }
 
-    /// Splits an image of the form `NAME:TAG@DIGEST` into `NAME:TAG_LEN` and the digest.
+    /// Splits an image of the form `NAME:TAG@DIGEST` into `NAME:TAG` and the digest.
     pub fn pinned_tag(&self) -> Option<(&str, &str)> {
         let (name, digest) = self.image().split_once('@')?;
         image_name::parse(self.image()).ok()?.tag.map(|_| (name, digest))

@@ -25,8 +25,8 @@ pub struct UpdateRecord {
     patch: Value,
 }
 
-/// Returns the fields outside the task spec. The grant label is excluded, so that a rollback cannot restore a revoked
-/// grant.
+/// Returns the fields outside the task spec. The grant label, which gives access to the Docker socket, is excluded, so
+/// that a rollback cannot restore revoked access.
 fn service_fields(spec: &Spec) -> Value {
     let mut labels = spec.labels.clone();
     labels.remove(DOCKER_API_LABEL);

@@ -43,14 +43,16 @@ pub fn service(spec: &pb::ServiceSpec, task: &pb::TaskSpec, networks: &[Network]
 }
 
 fn mode(spec: &pb::ServiceSpec) -> Mode {
-    use pb::service_spec::Mode as Ours;
+    use pb::service_spec::Mode as ServiceMode;
     let mut mode = Mode::default();
     let replicas = Some(spec.replicas);
     match spec.mode() {
-        Ours::Unspecified | Ours::Replicated => mode.replicated = Some(Replicated { replicas }),
-        Ours::Global => mode.global = Some(Nothing {}),
-        Ours::GlobalJob => mode.global_job = Some(Nothing {}),
-        Ours::ReplicatedJob => {
+        ServiceMode::Unspecified | ServiceMode::Replicated => {
+            mode.replicated = Some(Replicated { replicas })
+        }
+        ServiceMode::Global => mode.global = Some(Nothing {}),
+        ServiceMode::GlobalJob => mode.global_job = Some(Nothing {}),
+        ServiceMode::ReplicatedJob => {
             let max_concurrent = non_empty(spec.max_concurrent).or(replicas);
             mode.replicated_job =
                 Some(ReplicatedJob { max_concurrent, total_completions: replicas });

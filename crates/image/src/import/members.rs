@@ -1,4 +1,4 @@
-//! Looks up the members of an archive or a directory by name.
+//! Looks up the members (files and links) of an archive or a directory by name.
 //!
 //! An uncompressed archive file is indexed by scanning its headers, and its members are read in place. A compressed or
 //! piped archive is first spooled to such a file. Member names are untrusted and are never used as paths in the store.
@@ -115,9 +115,9 @@ impl ArchiveMembers {
         let mut current = normalized.as_str();
         for _ in 0..MAX_LINK_DEPTH {
             match members.get(current).ok_or_else(missing)? {
-                ArchiveMember::File { offset: at, size } => {
+                ArchiveMember::File { offset, size } => {
                     let file = Arc::clone(file);
-                    return Ok(MemberFile { name: normalized, size: *size, file, offset: *at });
+                    return Ok(MemberFile { name: normalized, size: *size, file, offset: *offset });
                 }
                 ArchiveMember::Link(target) => current = target,
             }

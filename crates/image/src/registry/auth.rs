@@ -4,7 +4,7 @@
 //! anonymous access to `/v2/` but still require a token for each repository.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex as Shared};
+use std::sync::{Arc, Mutex as StdMutex};
 
 use cluster_daemon::lock;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
@@ -26,7 +26,7 @@ const MAX_REDIRECTS: u32 = 5;
 pub(super) struct AuthenticatorMap {
     registry: String,
     repository: String,
-    by_origin: Shared<HashMap<String, Arc<HostAuthenticator>>>,
+    by_origin: StdMutex<HashMap<String, Arc<HostAuthenticator>>>,
 }
 
 impl AuthenticatorMap {
@@ -41,7 +41,7 @@ impl AuthenticatorMap {
         let registry = host_and_port(url);
         let registry_auth = HostAuthenticator::new(auth, &registry, repository, allow_plaintext);
         let by_origin = HashMap::from([(origin(url), Arc::new(registry_auth))]);
-        Self { registry, repository: repository.to_owned(), by_origin: Shared::new(by_origin) }
+        Self { registry, repository: repository.to_owned(), by_origin: StdMutex::new(by_origin) }
     }
 
     pub(super) fn for_url(&self, url: &Url) -> Arc<HostAuthenticator> {

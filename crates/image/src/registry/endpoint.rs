@@ -161,11 +161,11 @@ impl RegistryEndpoint {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            let RequestFailure::Transient { response: said, retry_after: after } = &failure else {
+            let RequestFailure::Transient { response: said, retry_after } = &failure else {
                 return Err(failure);
             };
             attempts += 1;
-            let delay = match after {
+            let delay = match retry_after {
                 Some(requested) if *requested > MAX_RETRY_DELAY => {
                     self.rate_limits.record(&self.rate_limit_key, said, *requested, Instant::now());
                     return Err(failure);

@@ -23,6 +23,7 @@ pub(crate) struct RateLimits(Mutex<HashMap<RateLimitKey, RetryAfter>>);
 #[derive(Debug)]
 struct RetryAfter {
     response: ErrorResponse,
+    /// The end of the delay that the registry requested.
     until: Instant,
     /// The time from which requests are sent again, even if `until` is later.
     retry_at: Instant,

@@ -62,7 +62,7 @@ pub(crate) struct InlineMapParser {
 
 impl InlineMapParser {
     /// Adds one block of the map. Returns the extents once the map is complete.
-    pub(crate) fn block(
+    pub(crate) fn push_block(
         &mut self,
         block: &[u8; BLOCK_BYTES],
     ) -> Result<Option<Vec<DataExtent>>, &'static str> {

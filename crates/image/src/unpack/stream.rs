@@ -138,22 +138,22 @@ impl ChunkProducer {
     }
 
     fn read_chunk(&mut self, mut buffer: Vec<u8>) -> Result<Vec<u8>> {
-        let StreamConfig { name: what, limits, max_bytes: bytes_max, cancel, .. } = &self.config;
+        let StreamConfig { name, limits, max_bytes, cancel, .. } = &self.config;
         if cancel.load(Ordering::Relaxed) {
             return Err(ImageError::Interrupted { action: "unpacking" });
         }
         buffer.clear();
         buffer.reserve_exact(CHUNK_BYTES);
         let read = self.decompressed.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut buffer);
-        read.map_err(|e| read_error(what, e))?;
+        read.map_err(|e| read_error(name, e))?;
         self.total_bytes += buffer.len() as u64;
         if buffer.iter().any(|byte| *byte != 0) {
             self.nonzero_bytes += buffer.len() as u64;
         }
         let too_large =
-            |limit, unit| Err(ImageError::TooLarge { subject: what.clone(), limit, unit });
-        if self.total_bytes > *bytes_max {
-            return too_large(*bytes_max, "bytes");
+            |limit, unit| Err(ImageError::TooLarge { subject: name.clone(), limit, unit });
+        if self.total_bytes > *max_bytes {
+            return too_large(*max_bytes, "bytes");
         }
         let compressed = self.compressed_bytes.load(Ordering::Relaxed);
         if self.nonzero_bytes > limits.ratio_exempt_bytes

@@ -295,7 +295,7 @@ impl<S: TarSource> TarReader<S> {
             };
             read += BLOCK_BYTES as u64;
             self.remaining -= BLOCK_BYTES as u64;
-            match parser.block(&block) {
+            match parser.push_block(&block) {
                 Ok(Some(extents)) => return Ok(extents),
                 Ok(None) => {}
                 Err(reason) => return Err(self.entry_error(reason)),

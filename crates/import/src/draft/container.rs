@@ -13,6 +13,7 @@ use crate::{ApplicationMember, Severity};
 const IGNORED_FIELDS: [&str; 7] =
     ["AttachStdin", "AttachStdout", "AttachStderr", "StdinOnce", "ArgsEscaped", "OnBuild", "Shell"];
 
+/// Converts the containers that share a service key into one Compose service.
 pub fn convert_replicas(writer: &mut DraftWriter<'_>, replicas: &[ApplicationMember]) -> YamlNode {
     let running: Vec<&ApplicationMember> =
         replicas.iter().filter(|member| !member.is_stopped()).collect();

@@ -13,7 +13,7 @@ pub fn convert_deploy(
     spec: &mut JsonFields,
 ) -> YamlMapBuilder {
     let mut deploy = yaml_map();
-    spec.with_object("Mode", |fields| mode(writer, fields, &mut deploy));
+    spec.with_object("Mode", |fields| convert_mode(writer, fields, &mut deploy));
     spec.skip_default("EndpointSpec.Mode", "vip");
     deploy
         .string("endpoint_mode", spec.take_string("EndpointSpec.Mode"))
@@ -31,7 +31,7 @@ pub fn convert_deploy(
         .nested("rollback_config", &mut spec.with_object("RollbackConfig", rollout));
     let labels = &member.json["Spec"]["Labels"];
     if labels["swarm.cronjob.enable"] == "true" {
-        schedule(writer, json_str(&labels["swarm.cronjob.schedule"]));
+        report_cron_schedule(writer, json_str(&labels["swarm.cronjob.schedule"]));
     } else if has_completed(member) {
         writer.report(
             Severity::Difference,
@@ -43,7 +43,7 @@ pub fn convert_deploy(
 }
 
 /// Always writes `mode`, because `stack deploy` then treats the file as a Swarm file and replaces unhealthy tasks.
-fn mode(writer: &mut DraftWriter<'_>, mode: &mut JsonFields, deploy: &mut YamlMapBuilder) {
+fn convert_mode(writer: &mut DraftWriter<'_>, mode: &mut JsonFields, deploy: &mut YamlMapBuilder) {
     let modes =
         [("Global", "global"), ("GlobalJob", "global-job"), ("ReplicatedJob", "replicated-job")];
     let matched_mode = modes.into_iter().find(|(field, _)| mode.peek(field).is_object());
@@ -73,7 +73,7 @@ fn has_completed(member: &ApplicationMember) -> bool {
     (is_job || may_exit) && has_task_in("complete") && !has_task_in("running")
 }
 
-fn schedule(writer: &mut DraftWriter<'_>, schedule: &str) {
+fn report_cron_schedule(writer: &mut DraftWriter<'_>, schedule: &str) {
     let fields: Vec<&str> = schedule.split_whitespace().collect();
     // A swarm-cronjob schedule may start with a seconds field, which the cluster's schedules do not have.
     let converted = match fields.as_slice() {

@@ -211,7 +211,7 @@ pub fn convert_ports(
     service.unique_strings("ports", ports);
 }
 
-/// Converts container links. Entries of `network_links` have the form `FILE_NAME:ALIAS`, while links on the default bridge
+/// Converts container links. Entries of `network_links` have the form `NAME:ALIAS`, while links on the default bridge
 /// have the form `/NAME:/CONTAINER/ALIAS`.
 pub fn convert_links(
     writer: &DraftWriter<'_>,

@@ -10,7 +10,8 @@ use super::{Diagnostic, DraftWriter};
 use crate::fields::{json_array, json_str};
 use crate::{Application, ApplicationMember, Severity};
 
-/// Returns the IPv4 subnets to preserve for an external network, which `--go` creates itself.
+/// Returns the IPv4 subnets to preserve for an external network, which the migration (`import docker --go`) creates
+/// itself.
 pub fn preserved_subnets(info: &Value, application: &Application, network: &Value) -> Vec<String> {
     let preserved =
         ipam_configs(network).filter(|config| is_preserved(info, application, network, config));

@@ -1,4 +1,5 @@
-//! Finds files in a Docker data directory that changed after a migration, and that `--back` would overwrite or delete.
+//! Finds files in a Docker data directory that changed after a migration, and that a rollback (`import docker --back`)
+//! would overwrite or delete.
 
 use std::collections::VecDeque;
 use std::fs::{self, Metadata};

@@ -1,4 +1,5 @@
-//! Determines the hosts on which an application's containers run, and where their data is stored.
+//! Determines the hosts on which an application's containers run, and where their data is stored. A *member* of an
+//! application is one of its Swarm services or plain containers.
 //!
 //! Docker can inspect only the containers of its own host. The mounts of containers on other Swarm nodes are inferred
 //! from the service spec and the image.

@@ -1,4 +1,5 @@
-//! The order in which an application stops: as in Compose, a service stops before the services that it depends on.
+//! The order in which an application's members (its Swarm services or containers) stop: as in Compose, a service stops
+//! before the services that it depends on.
 
 use std::collections::BTreeMap;
 

@@ -30,10 +30,11 @@ pub struct MigrationProgress {
     /// The ID of the Swarm or Docker daemon. A migration can resume only against the same one.
     pub docker: String,
     pub kind: ApplicationKind,
-    /// The members as they were before the application was stopped.
+    /// The application's Swarm services or containers, as they were before they were stopped.
     pub members: Vec<ApplicationMember>,
     /// The ID of the Swarm node that has the anonymous volumes.
     pub node_id: String,
+    /// The Docker data directories that are copied into volumes.
     pub folders: Vec<DataDir>,
     /// The dependencies between the application's services. Release 0.3.0 did not record them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -133,7 +134,8 @@ impl MigrationPhase {
 pub struct CopiedObjects {
     /// Maps each image name to its ID on Docker and its digest in the cluster.
     pub images: BTreeMap<String, (String, String)>,
-    /// The volumes that have no data that Docker lacks, with their creation times. The next migration replaces them.
+    /// The cluster volumes that hold only data that Docker also has, with their creation times. The next migration
+    /// replaces these volumes.
     pub spare_volumes: BTreeMap<String, u64>,
 }
 

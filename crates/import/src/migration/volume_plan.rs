@@ -155,14 +155,14 @@ fn find_candidates(
                 continue;
             };
             let (path, anonymous) = match &docker_mount.source {
-                MountSource::Volume { name, dir: folder, is_anonymous } => {
+                MountSource::Volume { name, dir, is_anonymous } => {
                     let is_removed_with_task = *is_anonymous && input.application.kind.is_swarm();
                     let anonymous = is_removed_with_task.then(|| AnonymousVolume {
                         service: instance.member_id.clone(),
                         name: name.clone(),
                         target: docker_mount.target.clone(),
                     });
-                    (Some(folder.clone()), anonymous)
+                    (Some(dir.clone()), anonymous)
                 }
                 MountSource::Bind(path) => (strip_subpath(path, &mount.subpath), None),
                 MountSource::External | MountSource::Unresolved => (None, None),

@@ -1,5 +1,5 @@
-//! The context that `--go` and `--back` share: the Docker and cluster clients, the application's directory, and its
-//! persisted phase.
+//! The context that a migration (`import docker --go`) and its rollback (`--back`) share: the Docker and cluster
+//! clients, the application's directory, and its persisted phase.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

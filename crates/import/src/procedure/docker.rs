@@ -1,4 +1,5 @@
-//! Stops the application on Docker and restores it there. Its services, containers and volumes are never removed.
+//! Stops the application on Docker and restores it there. Its services, containers and volumes are never removed. A
+//! *member* is one of the application's Swarm services or plain containers.
 
 use std::path::Path;
 use std::time::Duration;

@@ -49,6 +49,7 @@ pub trait ClusterView {
     fn services(&self) -> &[Service];
     fn volumes(&self) -> &[Volume];
     fn file(&self, kind: FileKind, name: &str) -> Option<&StoredFile>;
+    /// Whether the cluster has an object of this kind with this name.
     fn has(&self, kind: ExternalKind, name: &str) -> bool;
     /// Parses the files that these `stack deploy` arguments refer to. Volumes of an earlier attempt are ignored, and
     /// the directories next to the files are treated as imported volumes.

@@ -1,5 +1,5 @@
 //! Makes images available in the cluster: copies local-only images, pins registry images by digest, and loads the
-//! helper image.
+//! helper image, which packages this executable to copy data back during a rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Cursor};

@@ -1,4 +1,6 @@
-//! Implements the five steps of `import docker APPLICATION --go`.
+//! Migrates an application from Docker into the cluster (`import docker APPLICATION --go`) in five steps: (1) copy
+//! secrets, (2) copy configs, networks and images, (3) copy data, (4) stop the application on Docker, (5) copy the
+//! remaining changes and deploy the stack.
 //!
 //! Steps 1 to 3 do not affect the application on Docker. Each run plans them again and skips objects that the cluster
 //! already has. Steps 4 and 5 are driven by the progress file that is written at the end of step 3.
@@ -124,7 +126,7 @@ async fn prepare(ctx: &mut MigrationContext<'_>) -> Result<MigrationProgress, Er
         kind: plan.application.kind,
         node_id: crate::migration::json_str(&ctx.info["Swarm"]["NodeID"]).to_owned(),
         folders: plan.data_dirs().cloned().collect(),
-        services: plan.stack.services.iter().map(|member| member.spec.name.clone()).collect(),
+        services: plan.stack.services.iter().map(|service| service.spec.name.clone()).collect(),
         depends_on: order::dependencies(&plan.stack),
         members: plan.application.members,
         deploy: plan.deploy_args,

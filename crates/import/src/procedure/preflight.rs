@@ -1,5 +1,5 @@
-//! Preflight checks: inspects Docker and the cluster, builds the plan, and fails early, before anything is created or
-//! stopped.
+//! Preflight checks: inspects Docker and the cluster, builds the migration plan, and fails early, before anything is
+//! created or stopped. A *member* is one of the application's Swarm services or plain containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, UdpSocket};

@@ -1,4 +1,6 @@
-//! Implements `import docker APPLICATION --back`, and the automatic rollback of a failed migration.
+//! Moves an application from the cluster back to Docker: implements `import docker APPLICATION --back`, and the
+//! automatic rollback of a failed migration (`--go`). A *member* is one of the application's Swarm services or plain
+//! containers.
 
 use std::time::Instant;
 

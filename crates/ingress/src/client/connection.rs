@@ -21,39 +21,39 @@ use crate::request::RequestBody;
 use crate::shared::Shared;
 use crate::{ByteStream, Scheme, lock, request};
 
-const TOO_SLOW: &[u8] = b"HTTP/1.1 408 Request Timeout\r\n\
+const HEAD_TIMEOUT_RESPONSE: &[u8] = b"HTTP/1.1 408 Request Timeout\r\n\
     connection: close\r\ncluster-reason: client-silent\r\ncontent-length: 0\r\n\r\n";
 
 pub async fn serve(shared: Arc<Shared>, socket: TcpStream, scheme: Scheme) {
-    // Each phase is boxed, so that a connection holds only the memory of the one that it is in.
-    let opening =
+    // The future of each phase is boxed, so that a connection holds only the memory of its current phase.
+    let handshaking =
         Box::pin(timeout(shared.limits.head_timeout, handshake::accept(&shared, socket, scheme)));
-    let Ok(Some(opened)) = opening.await else { return };
+    let Ok(Some(accepted)) = handshaking.await else { return };
     let client = Arc::new(ClientConnection {
-        peer: opened.peer,
-        peer_header: request::headers::address_value(opened.peer.ip()),
-        original_source: opened.original_source,
-        server_name: opened.server_name,
-        identity: opened.identity,
+        peer: accepted.peer,
+        peer_header: request::headers::address_value(accepted.peer.ip()),
+        original_source: accepted.original_source,
+        server_name: accepted.server_name,
+        identity: accepted.identity,
         activity: ConnectionActivity::new(),
         tunnel: Mutex::default(),
         shared,
     });
-    if opened.is_http2 {
-        Box::pin(http2::serve(&client, opened.stream)).await;
-    } else if let Some((stream, unread)) = Box::pin(serve_http1(&client, opened.stream)).await {
+    if accepted.is_http2 {
+        Box::pin(http2::serve(&client, accepted.stream)).await;
+    } else if let Some((stream, unread)) = Box::pin(serve_http1(&client, accepted.stream)).await {
         let tunnel = lock(&client.tunnel).take();
         match tunnel {
             Some(tunnel) => Box::pin(tunnel.run(stream, unread)).await,
             None => Box::pin(lingering_close(&client, stream)).await,
         }
     }
-    // It refers to the client, so one that never ran would keep both alive.
+    // A tunnel holds a reference to `client`, so a tunnel that never ran must be dropped to break the reference cycle.
     let unused = lock(&client.tunnel).take();
     drop(unused);
 }
 
-/// Returns the stream and what was read ahead, unless the connection is to be cut.
+/// Serves HTTP/1 requests. Returns the stream and its read-ahead bytes, or `None` if the connection must be aborted.
 async fn serve_http1(
     client: &Arc<ClientConnection>,
     stream: Box<dyn ByteStream>,
@@ -67,23 +67,24 @@ async fn serve_http1(
         .max_header_size(MAX_HEAD_BYTES)
         .max_buf_size(MAX_BUFFER_BYTES)
         .serve_connection(TokioIo::new(MonitoredStream::new(stream, client.clone())), service);
-    // hyper's graceful shutdown closes an idle connection at once, though a request may be on its way. Our responses
-    // say `Connection: close` instead.
-    let mut end = drive_connection(client, Pin::new(&mut connection), |_| {}).await;
-    if matches!(end, Ok(Ok(()))) && client.activity.is_write_blocked() {
-        // After any request with `Upgrade`, hyper ends once without writing what it has queued.
-        end = drive_connection(client, Pin::new(&mut connection), |_| {}).await;
+    // hyper's graceful shutdown is not used: it closes an idle connection immediately, although a request may be in
+    // transit. During shutdown, our responses carry `Connection: close` instead.
+    let mut outcome = drive_connection(client, Pin::new(&mut connection), |_| {}).await;
+    if matches!(outcome, Ok(Ok(()))) && client.activity.is_write_blocked() {
+        // After any request with `Upgrade`, hyper's future completes without writing its queued output, so drive it
+        // again.
+        outcome = drive_connection(client, Pin::new(&mut connection), |_| {}).await;
     }
     let parts = connection.into_parts();
-    let has_begun = !parts.read_buf.trim_ascii().is_empty();
-    if has_begun {
+    let has_partial_request = !parts.read_buf.trim_ascii().is_empty();
+    if has_partial_request {
         client.activity.mark_unread_input();
     }
-    let watched = parts.io.into_inner();
-    let owes_error_page = watched.has_discarded_error_response;
-    let (mut stream, head) = watched.into_parts();
+    let monitored = parts.io.into_inner();
+    let needs_error_page = monitored.has_discarded_error_response;
+    let (mut stream, head) = monitored.into_parts();
     let linger = client.shared.limits.linger_timeout;
-    match end {
+    match outcome {
         Ok(Ok(())) => {}
         Ok(Err(error)) if error.is_parse() => {
             client.activity.mark_unread_input();
@@ -93,16 +94,16 @@ async fn serve_http1(
                 parse_error::status(&error),
                 parse_error::BAD_REQUEST_REASON,
             );
-            if owes_error_page {
+            if needs_error_page {
                 let response = parse_error::response(&error, &head);
                 timeout(linger, stream.write_all(response.as_bytes())).await.ok()?.ok()?;
             }
         }
-        // An orderly close could make a response that broke off look whole.
+        // Abort the connection, because an orderly close could make a truncated response look complete.
         Ok(Err(_)) | Err(ClientTimeout::Stalled) => return None,
-        Err(ClientTimeout::Head) if has_begun => {
+        Err(ClientTimeout::Head) if has_partial_request => {
             parse_error::log(client, &head, StatusCode::REQUEST_TIMEOUT, "client-silent");
-            timeout(linger, stream.write_all(TOO_SLOW)).await.ok()?.ok()?;
+            timeout(linger, stream.write_all(HEAD_TIMEOUT_RESPONSE)).await.ok()?.ok()?;
         }
         Err(ClientTimeout::Head | ClientTimeout::Idle) => {}
     }

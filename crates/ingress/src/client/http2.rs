@@ -140,5 +140,6 @@ impl Http2Server<'_> {
 }
 
 fn is_over_stream_limit(client: &ClientConnection, active_streams: &AtomicUsize) -> bool {
-    active_streams.load(Relaxed) >= STREAMS_UNDER_MEMORY_PRESSURE && !client.shared.has_room()
+    active_streams.load(Relaxed) >= STREAMS_UNDER_MEMORY_PRESSURE
+        && !client.shared.has_free_memory()
 }

@@ -76,7 +76,7 @@ pub async fn forward(
     let encoding = route.compress.then(|| BodyCompressor::negotiate(&head.headers));
     let mut outgoing = rewrite_request(admitted, head, body, upgrade.clone(), is_grpc, record)?;
 
-    let TaskResponse { response, connection: link, lease } =
+    let TaskResponse { response, connection: task_connection, lease } =
         task::send(entry, &mut outgoing, &mut idle, record).await?;
     let (mut parts, body) = response.into_parts();
     let is_switch = parts.status == StatusCode::SWITCHING_PROTOCOLS;
@@ -109,7 +109,7 @@ pub async fn forward(
     headers::apply_rules(&mut parts.headers, &entry.response_headers);
 
     if is_switch {
-        let (Some(offered), TaskConnection::Http1(connection)) = (upgrade, link) else {
+        let (Some(offered), TaskConnection::Http1(connection)) = (upgrade, task_connection) else {
             let cause = "it switches protocols although the request offered no upgrade";
             return Err(LocalReply::bad_response(&entry.service_name, cause));
         };
@@ -133,7 +133,7 @@ pub async fn forward(
     });
     let task_body = Box::new(TaskBody {
         body,
-        connection: Some(link),
+        connection: Some(task_connection),
         upload: outgoing.upload,
         idle_timeout: idle,
         drained: is_event_stream.then(|| lease.drained()),
@@ -158,14 +158,14 @@ fn rewrite_request(
     is_grpc: bool,
     record: &RequestRecord,
 ) -> Result<OutgoingRequest, LocalReply> {
-    let AdmittedRequest { entry, client_info: visitor, authority, port } = admitted;
+    let AdmittedRequest { entry, client_info, authority, port } = admitted;
     let (route, client) = (&entry.route, &record.client);
     let is_http2 = upgrade.is_none() && (is_grpc || route.protocol == BackendProtocol::H2c);
     let mut fields = std::mem::take(&mut head.headers);
     let accepts_trailers = headers::has_item(&fields, &header::TE, "trailers");
     let had_length = fields.contains_key(header::CONTENT_LENGTH);
     headers::remove_hop_by_hop(&mut fields);
-    headers::remove_spoofed(&mut fields, visitor.is_behind_proxy);
+    headers::remove_spoofed(&mut fields, client_info.is_behind_proxy);
     headers::join(&mut fields, &header::COOKIE, b"; ");
     let expects_continue = fields.remove(header::EXPECT).is_some_and(|value| {
         value.as_bytes().eq_ignore_ascii_case(b"100-continue")
@@ -177,7 +177,7 @@ fn rewrite_request(
         fields.insert(header::EXPECT, HeaderValue::from_static("100-continue"));
     }
     fields.insert(header::HOST, authority.clone());
-    headers::add_forwarding(&mut fields, client, *visitor, authority, *port);
+    headers::add_forwarding(&mut fields, client, *client_info, authority, *port);
 
     let mut target = head.uri.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/"));
     let is_stripped = route.strip && entry.prefix.segments > 0;
@@ -238,7 +238,7 @@ fn rewrite_request(
     } else {
         target.into()
     };
-    let port = if visitor.address == client.peer.ip() { client.peer.port() } else { 0 };
+    let port = if client_info.address == client.peer.ip() { client.peer.port() } else { 0 };
     Ok(OutgoingRequest {
         method: head.method.clone(),
         uri,
@@ -247,7 +247,7 @@ fn rewrite_request(
         upload: ReplayableUpload::new(body, expectation, route.max_body_bytes, client),
         is_http2,
         sticky_cookies: sticky,
-        client_address: SocketAddr::new(visitor.address, port),
+        client_address: SocketAddr::new(client_info.address, port),
     })
 }
 

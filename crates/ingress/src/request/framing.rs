@@ -16,7 +16,7 @@ pub fn is_hop_by_hop(name: &str) -> bool {
     )
 }
 
-/// Whether a wrong value would make two ends disagree on where a message ends.
+/// Whether a wrong value of this header would make sender and receiver disagree about the end of a message.
 pub fn is_framing(name: &HeaderName) -> bool {
     name == header::CONTENT_LENGTH || is_hop_by_hop(name.as_str())
 }

@@ -17,7 +17,8 @@ use super::{OutgoingRequest, TaskConnection};
 use crate::lock;
 
 const MAX_IDLE_CONNECTIONS: usize = 1024;
-/// One in this many connections that are discarded for unproven keep-alive support is pinged first.
+/// When keep-alive support is unproven, idle connections are discarded. One in this many is pinged first, to obtain the
+/// proof.
 const DISCARDS_PER_PING: u64 = 100;
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -50,8 +51,8 @@ impl ConnectionPool {
     pub fn take(self: &Arc<Self>, port: u16, outgoing: &OutgoingRequest) -> Option<TaskConnection> {
         if outgoing.is_http2 {
             let state = lock(&self.0);
-            let mut links = state.shared.iter().map(|(connection, _)| connection);
-            let connection = links.find(|connection| {
+            let mut connections = state.shared.iter().map(|(connection, _)| connection);
+            let connection = connections.find(|connection| {
                 connection.port == port
                     && connection.has_capacity(Arc::strong_count(connection) - 1)
             })?;

@@ -1,4 +1,5 @@
-//! Fault injection: host, agent and network failures, and the recovery from each.
+//! Fault injection: host, agent and network failures, and the recovery from each. The *agent* is a node's manager or
+//! worker daemon, and a *cut* is a network partition.
 
 use std::time::Duration;
 

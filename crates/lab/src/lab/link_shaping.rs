@@ -1,4 +1,7 @@
 //! Link shaping: adds delay, jitter, packet loss or a rate limit to a node's traffic.
+//!
+//! A *relay* process between the node's switch port and the bridge applies the rules. A *lane* is the traffic in one
+//! direction, to or from one peer or all peers.
 
 use super::Lab;
 use crate::error::{LabError, Result};

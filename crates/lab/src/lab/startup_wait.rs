@@ -39,7 +39,7 @@ impl Lab {
                     // The daemons log the reason for their exit as their last line.
                     let last_line = self.paths.log_tail(&name, 1);
                     let reason = last_line.strip_prefix("error: ").unwrap_or(&last_line).to_owned();
-                    // A manager that first learns of its removal shuts down in order, with code 0.
+                    // A manager that learns of its removal while it is running shuts down gracefully, with code 0.
                     let is_manager = matches!(state.node(&name)?.role, NodeRole::Manager);
                     let is_removed = status == exit_record(REMOVED_EXIT_CODE)
                         || (is_manager && status == exit_record(0));

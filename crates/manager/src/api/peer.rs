@@ -73,7 +73,8 @@ impl Peer for PeerService {
             request.into_inner();
         // Managers of 0.3.0 send some requests as `newer_request`.
         let request = request.or(newer_request).ok_or_else(missing)?;
-        // An unresponsive keeper must not delay the other keepers, so their lines are merged as in follow mode.
+        // Keepers are workers that store the last log lines of other nodes. An unresponsive keeper must not delay the
+        // others, so their lines are merged as in follow mode.
         let (lines, gathered) = LogSources::new(request.follow || !kept_task_ids.is_empty());
         let (scope, logs) =
             (&self.context.dispatch.request_scope, self.context.dispatch.logs.clone());

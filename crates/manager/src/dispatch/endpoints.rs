@@ -6,8 +6,9 @@
 //! withholds tasks without raising it.
 //!
 //! Traffic is kept to a minimum. The version changes only with backends and ports. Deltas name individual tasks, and
-//! are batched for 30 µs per session. Only sessions whose tasks wait for a withdrawal are notified of it. Every worker
-//! still follows all services, because following them on demand would slow the first request.
+//! are batched for 30 µs per session. A task is *withdrawn* once all workers have acknowledged endpoints without it,
+//! and only sessions whose tasks wait for that are notified. Every worker still follows all services, because following
+//! them on demand would slow the first request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;

@@ -17,7 +17,7 @@ use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::exec_request::Item as FromUser;
 use cluster_pb::control::v1::exec_response::Item as FromWorker;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Out;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_raft::RaftNode;
 use cluster_wire::error::code_of;
 use cluster_wire::{ApiError, Code};
@@ -161,7 +161,7 @@ impl ExecRequests {
         let pending = &self.pending;
         lock(pending).insert(id.clone(), (node, waiter));
         let offer = pb::ExecOffer { request_id: id.clone(), task_id: start.target.clone() };
-        let opened = match mailbox.requests.try_send(Out::ExecOffer(offer)) {
+        let opened = match mailbox.requests.try_send(ToWorker::ExecOffer(offer)) {
             Ok(()) => tokio::time::timeout(OPEN_TIMEOUT, channel).await.ok().and_then(Result::ok),
             Err(_) => None,
         };

@@ -13,7 +13,7 @@ use cluster_model::spec::ContainerSpec;
 use cluster_model::{DesiredState, NodeId, NodeState, State, Task};
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Out;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_pb::peer::v1::{AskImagesRequest, ImageAnswer};
 use cluster_raft::RaftNode;
 use cluster_wire::{ApiError, Code};
@@ -84,7 +84,7 @@ impl ImageRequests {
             pending.insert(id.clone(), (node, sender));
         }
         let request = pb::ImageRequest { request_id: id.clone(), ..request.clone() };
-        let sent = mailbox.requests.try_send(Out::ImageRequest(request));
+        let sent = mailbox.requests.try_send(ToWorker::ImageRequest(request));
         let result = match sent {
             Ok(()) => tokio::select! {
                 result = tokio::time::timeout(timeout, receiver) => Some(result),

@@ -108,7 +108,7 @@ fn target_to_pb(state: &State, name: &str, target: &LogTarget) -> pb::LogOrder {
     }
 }
 
-/// Adds the launches of each scheduled job in `names`, because workers know a launch only by its own name.
+/// Adds the launches (runs) of each scheduled job in `names`, because workers know a launch only by its own name.
 fn add_launches(state: &State, names: &mut Vec<String>) {
     let services = names.iter().filter_map(|name| state.service_named(name));
     let launches = services.flat_map(|service| state.children(service));

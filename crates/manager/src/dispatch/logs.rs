@@ -23,7 +23,7 @@ use cluster_model::{NodeId, NodeState, State, Task, TaskId};
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Out;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_raft::RaftNode;
 use cluster_wire::{ApiError, Code};
 use futures::{Stream, StreamExt as _, stream};
@@ -245,7 +245,7 @@ impl LogRequests {
         self: &Arc<Self>,
         state: &State,
         node: NodeId,
-        worker: &mpsc::Sender<Out>,
+        worker: &mpsc::Sender<ToWorker>,
         labels: HashMap<String, LineLabel>,
         request: pb::LogRequest,
         lines: &LogSources,
@@ -264,8 +264,8 @@ impl LogRequests {
             follow,
             opened,
         };
-        let sent =
-            self.register(id.clone(), pending) && worker.try_send(Out::LogRequest(message)).is_ok();
+        let sent = self.register(id.clone(), pending)
+            && worker.try_send(ToWorker::LogRequest(message)).is_ok();
         let worker = PendingWorker { node, node_name, was_down: is_down(state, node) };
         let watchdog =
             self.clone().cancel_if_unanswered(id, worker, lines, sent.then_some(open_signal));

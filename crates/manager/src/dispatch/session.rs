@@ -28,7 +28,7 @@ use cluster_model::node::WorkerCapabilities;
 use cluster_model::scrape::WORKER_PORT;
 use cluster_model::{Node, NodeDescription, NodeId, State, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::worker_message::Item as In;
+use cluster_pb::dispatcher::v1::worker_message::Item as FromWorker;
 use cluster_raft::RaftNode;
 use cluster_wire::{ApiError, Code, object};
 use tokio::sync::{mpsc, watch};
@@ -124,7 +124,7 @@ async fn receive_hello(
     let first = timeout(HELLO_TIMEOUT, inbound.message()).await;
     let invalid = |message: &str| ApiError::new(Code::InvalidField, message);
     match first {
-        Ok(Ok(Some(pb::WorkerMessage { item: Some(In::Hello(hello)) }))) => {
+        Ok(Ok(Some(pb::WorkerMessage { item: Some(FromWorker::Hello(hello)) }))) => {
             let description = hello
                 .description
                 .ok_or_else(|| ApiError::invalid_field("hello.description", "is missing"))?;
@@ -174,14 +174,14 @@ async fn serve(
     messages: Streaming<pb::WorkerMessage>,
     out: SessionSender,
 ) -> Result<(), ApiError> {
-    let WorkerHello { description, assignments_digest: held, supports: knows } = hello;
+    let WorkerHello { description, assignments_digest: held, supports } = hello;
     let worker = WorkerInstance { node, boot: description.boot };
     let features = WorkerFeatures {
         version: description.worker.version,
         has_router: description.worker.mtu.is_some(),
     };
     let session = random_id();
-    let (mailbox, requests) = dispatch.sessions.open(node, session, worker.boot, knows);
+    let (mailbox, requests) = dispatch.sessions.open(node, session, worker.boot, supports);
     let _guard = SessionGuard { dispatch, node, session };
     let endpoints = dispatch.endpoints.subscribe();
     // A known node counts as seen immediately. It acknowledges its actual endpoints version later.

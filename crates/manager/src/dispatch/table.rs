@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use cluster_daemon::lock;
 use cluster_model::{NodeId, TaskId};
-use cluster_pb::dispatcher::v1::manager_message::Item as Out;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use tokio::sync::{Notify, mpsc, watch};
 
 /// Maximum number of queued requests per worker. Further requests are refused.
@@ -24,7 +24,7 @@ pub struct SessionMailbox {
     /// Holds the reason once the session has to end.
     close_reason: watch::Sender<Option<&'static str>>,
     /// The queue of requests for the worker.
-    pub requests: mpsc::Sender<Out>,
+    pub requests: mpsc::Sender<ToWorker>,
     pub supports: SupportedRequests,
 }
 
@@ -82,7 +82,7 @@ impl SessionTable {
         session: u64,
         boot: u64,
         supports: SupportedRequests,
-    ) -> (Arc<SessionMailbox>, mpsc::Receiver<Out>) {
+    ) -> (Arc<SessionMailbox>, mpsc::Receiver<ToWorker>) {
         let (requests, receiver) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         let mailbox = Arc::new(SessionMailbox {
             session,

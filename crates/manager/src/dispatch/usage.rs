@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use cluster_daemon::lock;
 use cluster_model::NodeId;
-use cluster_pb::dispatcher::v1::manager_message::Item as Out;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_pb::dispatcher::v1::{Usage, WatchUsage};
 use cluster_pb::peer::v1::{CollectUsageRequest, CollectUsageResponse};
 use tokio::time::Instant;
@@ -111,7 +111,7 @@ impl UsageTable {
         }
         let watch = WatchUsage { for_ms: WATCH_DURATION.as_millis() as u32, by_task };
         // If the queue is full, the next call retries.
-        if mailbox.requests.try_send(Out::WatchUsage(watch)).is_err() {
+        if mailbox.requests.try_send(ToWorker::WatchUsage(watch)).is_err() {
             return;
         }
         let now = Instant::now();

@@ -1,5 +1,8 @@
 //! Builds the volume information for a worker: the volumes of its tasks, and its background work on volumes. Also
 //! measures parts and records the workers' volume reports.
+//!
+//! A *part* is one node-local instance of a volume, and its *home* is the node that stores it. A *copy* is a part's
+//! data on one node, and is identified by its *epoch*. A *ticket* is the id of one operation.
 
 mod backup_sets;
 mod index;
@@ -30,7 +33,8 @@ pub use protection::{nodes_to_wake, repository};
 
 /// Time that a volume listing waits for the slowest node.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Each node of a request receives the parts of all its nodes, so one request for all would take quadratic time.
+/// Maximum number of nodes in one measurement request. Every node receives the parts of all nodes in the request, so a
+/// single request for the whole cluster would take quadratic time.
 const NODES_PER_REQUEST: usize = 8;
 
 /// Measurements by volume name, part and epoch. The key is not the volume id, because volumes that one command created
@@ -115,12 +119,12 @@ pub async fn measure_sized(workers: &ImageRequests, state: &State) -> PartMeasur
 
 fn parts_by_node(state: &State, only_sized: bool) -> Vec<(NodeId, Vec<pb::SizedPart>)> {
     let copies = protection::all_parts(state).flat_map(|part| {
-        let NamedPart { volume, record: kept, .. } = part;
-        let primary = (kept.epoch > 0 && !kept.lost).then_some((kept.home, kept.epoch));
-        let second = kept.second.as_ref().map(|second| (second.node, second.epoch));
+        let NamedPart { volume, record, .. } = part;
+        let primary = (record.epoch > 0 && !record.lost).then_some((record.home, record.epoch));
+        let second = record.second.as_ref().map(|second| (second.node, second.epoch));
         let reachable = primary.into_iter().chain(second).filter(|(node, _)| !state.is_down(*node));
         reachable.map(move |(node, epoch)| {
-            let (copy, size_bytes) = (part.copy_at(epoch), volume.spec.size_limit(kept.form));
+            let (copy, size_bytes) = (part.copy_at(epoch), volume.spec.size_limit(record.form));
             (node, pb::SizedPart { copy, size_bytes, ..pb::SizedPart::default() })
         })
     });

@@ -1,9 +1,10 @@
 //! Computes the endpoints version that all live workers have acknowledged, so that a task that was removed from the
 //! load balancers gets its stop signal only when no worker sends traffic to it any more.
 //!
-//! `apply` stamps a task that leaves the endpoints with the log index. Workers acknowledge the version that they use,
-//! and the leader publishes the lowest one. The signal is sent when that version reaches the stamp. A fixed delay would
-//! be slow and still a guess, and replicating the acknowledgements would add a log entry per worker and change.
+//! When a task leaves the endpoints, `apply` records the log index on the task. Workers acknowledge the endpoints
+//! version that they use, and the leader publishes the lowest one. The stop signal is sent when that version reaches
+//! the task's index. A fixed delay would be slow and still a guess, and replicating the acknowledgements would add a
+//! log entry per worker and change.
 
 use std::time::{Duration, Instant};
 

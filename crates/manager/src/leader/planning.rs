@@ -162,7 +162,7 @@ fn log_notes(plan: &ReconcilePlan) {
     }
 }
 
-/// Logs when a storm begins, grows and ends.
+/// Logs when a storm (the simultaneous loss of most nodes of a zone) begins, grows and ends.
 #[derive(Default)]
 struct StormLog {
     logged: Option<StormReport>,
@@ -248,8 +248,8 @@ impl PassScope {
     }
 }
 
-/// Replaces the planner's tickets with random values. A ticket authorizes its holder to send data, and values derived
-/// from the planner's seed can be computed from task ids.
+/// Replaces the planner's tickets (ids of volume operations) with random values. A ticket authorizes its holder to send
+/// data, and values derived from the planner's seed can be computed from task ids.
 fn randomize_tickets(changes: &mut [PlanStep]) {
     for change in changes {
         if let PlanStep::MovePart { ticket, .. } = change {

@@ -1,5 +1,5 @@
 //! The leader's loop for volume data: aborts moves that wait for a node that is down, and proposes the changes for
-//! second copies, backups and restores. It also drives the state backups and starts the alert loop.
+//! second copies (replicas), backups and restores. It also drives the state backups and starts the alert loop.
 
 use std::time::{Duration, Instant};
 
@@ -40,8 +40,8 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     }
 }
 
-/// Records an event for each cancelled takeover. This is best effort: the event is lost if the leader changes at this
-/// moment.
+/// Records an event for each cancelled takeover (failover to a second copy). This is best effort: the event is lost if
+/// the leader changes at this moment.
 async fn record_cancelled_takeovers(context: &ManagerContext, previous: &State, current: &State) {
     let at_ms = context.clock.now_ms();
     let events = cluster_planner::data::called_off_takeovers(previous, current, at_ms);

@@ -39,8 +39,8 @@ pub struct AdvertisedAddress {
 impl AdvertisedAddress {
     /// Returns the current address, or `None` if the host has no address that the other managers could reach.
     async fn current(self, peers: Vec<String>) -> Option<SocketAddr> {
-        let Self { advertised, auto_detected: was_found } = self;
-        if !was_found {
+        let Self { advertised, auto_detected } = self;
+        if !auto_detected {
             return Some(advertised);
         }
         let detect = move || cluster_setup::address::detect_current(advertised.ip(), &peers);

@@ -75,7 +75,7 @@ fn is_replicated(state: &State, part: &Part) -> bool {
         .is_some_and(|copy| copy.state == CopyState::Current && !state.is_down(copy.node))
 }
 
-/// Returns the name of a part as `volume ls` shows it.
+/// Returns the name of a part (one node-local instance of a volume) as `volume ls` shows it.
 fn part_label(state: &State, part: PartName) -> String {
     match part {
         PartName::Node(id) => {

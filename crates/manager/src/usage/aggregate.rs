@@ -18,8 +18,8 @@ pub struct ServiceUsageTotal {
     pub has_missing_reports: bool,
 }
 
-/// Returns the services that get a table row or a metric series. Launches are attributed to their scheduled job,
-/// because they are short-lived and each has a new name.
+/// Returns the services that get a table row or a metric series. Launches (the runs of a scheduled job) are attributed
+/// to that job, because they are short-lived and each has a new name.
 pub fn top_level_services(state: &State) -> impl Iterator<Item = &Service> {
     state.services().filter(|service| !service.removed && service.parent.is_none())
 }

@@ -1,5 +1,5 @@
 use std::io::Write as _;
-use std::process::{Command as Program, Stdio};
+use std::process::{Command as ProcessCommand, Stdio};
 use std::sync::Arc;
 
 use cluster_model::testing::service;
@@ -85,7 +85,7 @@ fn promtool_accepts_cluster_metrics() {
     let mut usage = ClusterUsage::default();
     [1, 2].into_iter().for_each(|node| usage.merge(usage_response(node, 0, 2, 1)));
     let Some(program) = cluster_test_programs::find_or_skip("promtool") else { return };
-    let mut promtool = Program::new(program);
+    let mut promtool = ProcessCommand::new(program);
     let mut promtool = promtool.args(["check", "metrics"]).stdin(Stdio::piped()).spawn().unwrap();
     promtool.stdin.take().unwrap().write_all(render(&test_state(), &usage).as_bytes()).unwrap();
     assert!(promtool.wait().unwrap().success());

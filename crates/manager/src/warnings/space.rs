@@ -53,7 +53,8 @@ pub(super) fn volume_warnings(state: &State, volume: &pb::Volume) -> Vec<Cluster
             warn(Kind::VolumeMoveFailed, format!("its {operation} failed: {}", part.trouble));
         }
     }
-    // An idle part may be unmounted and is then never measured, so it does not count as unknown.
+    // An idle part (node-local instance of a volume) may be unmounted and is then never measured, so it does not count
+    // as unknown.
     let is_unknown =
         |part: &pb::VolumePart| part.used_bytes.is_none() && (part.tasks > 0 || part.node_down);
     if volume.parts.iter().any(is_unknown) {

@@ -51,7 +51,7 @@ async fn start_volume_service(cluster: &TestCluster, home: &mut WorkerSession) {
     home.run_tasks(1).await;
 }
 
-/// Requests a backup, and returns its ticket and the password that the worker receives.
+/// Requests a backup, and returns its ticket (operation id) and the password that the worker receives.
 async fn request_backup(cluster: &TestCluster, home: &mut WorkerSession) -> (u64, String) {
     let request = control::BackUpVolumeRequest { volume: "data".into(), ..Default::default() };
     let ticket = cluster.control(0).back_up_volume(request).await.unwrap().into_inner().ticket;

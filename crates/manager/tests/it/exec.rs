@@ -1,8 +1,8 @@
 //! Tests of exec streams between users and workers.
 
 use cluster_pb::control::v1 as control;
-use cluster_pb::control::v1::exec_request::Item as Say;
-use cluster_pb::control::v1::exec_response::Item as Heard;
+use cluster_pb::control::v1::exec_request::Item as FromUser;
+use cluster_pb::control::v1::exec_response::Item as FromWorker;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::Code;
 use cluster_wire::error::code_of;
@@ -14,7 +14,7 @@ use crate::harness::{TestCluster, hang_timeout};
 
 type ExecStreams = (mpsc::Sender<control::ExecRequest>, Streaming<control::ExecResponse>);
 
-fn exec_request(item: Say) -> control::ExecRequest {
+fn exec_request(item: FromUser) -> control::ExecRequest {
     control::ExecRequest { item: Some(item) }
 }
 
@@ -23,7 +23,7 @@ async fn start_exec(cluster: &TestCluster, manager: usize) -> Result<ExecStreams
     let (sender, receiver) = mpsc::channel(4);
     let args = vec!["ls".to_owned()];
     let start = control::ExecStart { target: "web".into(), args, ..Default::default() };
-    sender.send(exec_request(Say::Start(start))).await.unwrap();
+    sender.send(exec_request(FromUser::Start(start))).await.unwrap();
     let from_worker = cluster.control(manager).exec(ReceiverStream::new(receiver)).await?;
     Ok((sender, from_worker.into_inner()))
 }
@@ -46,16 +46,16 @@ async fn exec_is_relayed_across_managers_until_user_disconnects() {
         .await;
         let (user, mut from_worker) = user.unwrap();
         let start = with_timeout(from_user.message()).await.unwrap().unwrap().item;
-        let Some(Say::Start(start)) = start else { panic!("{start:?}") };
+        let Some(FromUser::Start(start)) = start else { panic!("{start:?}") };
         assert_eq!(
             (start.target.as_str(), start.args.as_slice()),
             (&*task, &["ls".to_owned()][..])
         );
 
-        user.send(exec_request(Say::Input(b"in".to_vec()))).await.unwrap();
+        user.send(exec_request(FromUser::Input(b"in".to_vec()))).await.unwrap();
         let input = with_timeout(from_user.message()).await.unwrap().unwrap().item;
-        assert_eq!(input, Some(Say::Input(b"in".to_vec())));
-        let item = Some(Heard::Stdout(b"out".to_vec()));
+        assert_eq!(input, Some(FromUser::Input(b"in".to_vec())));
+        let item = Some(FromWorker::Stdout(b"out".to_vec()));
         let response = Some(control::ExecResponse { item: item.clone() });
         to_user.send(pb::ServeExecRequest { response, ..Default::default() }).await.unwrap();
         assert_eq!(with_timeout(from_worker.message()).await.unwrap().unwrap().item, item);

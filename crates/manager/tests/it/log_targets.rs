@@ -1,9 +1,9 @@
 //! Tests of log targets: validation, the configuration that workers receive, and the status that users see.
 
 use cluster_pb::control::v1 as control;
-use cluster_pb::control::v1::CreateLogTargetRequest as Create;
+use cluster_pb::control::v1::CreateLogTargetRequest as CreateRequest;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::worker_message::Item as Said;
+use cluster_pb::dispatcher::v1::worker_message::Item as ToManager;
 use cluster_pb::types::v1::FileKind;
 use cluster_wire::Code;
 
@@ -12,8 +12,8 @@ use cluster_model::ClusterVersion;
 
 const SECRET: i32 = FileKind::Secret as i32;
 
-fn target_request(name: &str, url: &str) -> Create {
-    Create { name: name.into(), url: url.into(), ..Create::default() }
+fn target_request(name: &str, url: &str) -> CreateRequest {
+    CreateRequest { name: name.into(), url: url.into(), ..CreateRequest::default() }
 }
 
 async fn create_secret(cluster: &TestCluster, name: &str, content: &str) {
@@ -34,8 +34,8 @@ async fn invalid_targets_are_rejected_without_leaking_credentials() {
     create_secret(&cluster, "token", "s3cret").await;
     cluster.create_service("loki", 0, 3100).await;
     let valid = || target_request("logs", "loki+https://me:s3cret@logs.example/s3cret");
-    let with_secret = |name: &str, create| Create { header_secret: name.into(), ..create };
-    let with_ca = |ca: &str, create| Create { ca: ca.into(), ..create };
+    let with_secret = |name: &str, create| CreateRequest { header_secret: name.into(), ..create };
+    let with_ca = |ca: &str, create| CreateRequest { ca: ca.into(), ..create };
     for (create, expected) in [
         (target_request("logs", "https://me:s3cret@logs.example"), "field `url`: begin with"),
         (target_request("a b", "loki+https://logs.example"), "field `name`"),
@@ -58,11 +58,11 @@ async fn invalid_targets_are_rejected_without_leaking_credentials() {
     );
     for number in 1..8 {
         control
-            .create_log_target(Create { name: format!("more-{number}"), ..valid() })
+            .create_log_target(CreateRequest { name: format!("more-{number}"), ..valid() })
             .await
             .unwrap();
     }
-    let ninth = control.create_log_target(Create { name: "ninth".into(), ..valid() }).await;
+    let ninth = control.create_log_target(CreateRequest { name: "ninth".into(), ..valid() }).await;
     assert!(expect_error(ninth).1.contains("at most 8"));
 }
 
@@ -74,8 +74,10 @@ async fn workers_receive_changes_of_target_secret_and_service() {
     let mut session = worker.connect(&cluster.managers[0]).await;
     create_secret(&cluster, "login", "X-Key: 1").await;
     let loki = cluster.create_service("loki", 0, 3100).await;
-    let in_cluster =
-        Create { header_secret: "login".into(), ..target_request("a", "loki+http://loki:8080") };
+    let in_cluster = CreateRequest {
+        header_secret: "login".into(),
+        ..target_request("a", "loki+http://loki:8080")
+    };
     control.create_log_target(in_cluster).await.unwrap();
     control.create_log_target(target_request("b", "otlp+http://127.0.0.1:4318")).await.unwrap();
     session.wait_for("both targets", |view| view.log_orders.len() == 2).await;
@@ -128,7 +130,7 @@ async fn any_manager_aggregates_reports_and_lists_older_workers() {
         let (id, error) = (session.view.log_orders[0].id, error.to_owned());
         let progress =
             pb::LogProgress { id, error, sent_lines: 10, lost_lines: 3, ..Default::default() };
-        session.send(Said::LogReport(pb::LogReport { targets: vec![progress] })).await;
+        session.send(ToManager::LogReport(pb::LogReport { targets: vec![progress] })).await;
         sessions.push(session);
     }
     let mut older = cluster.join_worker("older").await;

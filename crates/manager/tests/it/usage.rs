@@ -7,7 +7,7 @@ use cluster_model::{ServiceId, TaskId};
 use cluster_pb::control::v1::{
     DiskSpace, GetUsageRequest, GetUsageResponse, InUse, ListWarningsRequest,
 };
-use cluster_pb::dispatcher::v1::worker_message::Item as Said;
+use cluster_pb::dispatcher::v1::worker_message::Item as ToManager;
 use cluster_pb::dispatcher::v1::{Usage, UsageSum};
 use nix::sys::signal::Signal;
 
@@ -17,9 +17,9 @@ fn usage_sum(id: u64, memory_bytes: u64) -> UsageSum {
     UsageSum { id, count: 1, in_use: Some(InUse { memory_bytes, ..Default::default() }) }
 }
 
-fn usage_report(service: &str, memory_bytes: u64, age_ms: u64) -> Said {
+fn usage_report(service: &str, memory_bytes: u64, age_ms: u64) -> ToManager {
     let services = vec![usage_sum(service.parse::<ServiceId>().unwrap().0, memory_bytes)];
-    Said::Usage(Usage { age_ms, services, ..Default::default() })
+    ToManager::Usage(Usage { age_ms, services, ..Default::default() })
 }
 
 async fn get_usage(cluster: &TestCluster, manager: usize, service: &str) -> GetUsageResponse {
@@ -50,7 +50,7 @@ async fn disk_and_certificate_reports_reach_other_managers() {
     let disk = Some(DiskSpace { free_bytes: 4, size_bytes: 100 });
     let usage = Usage { disk, overdue_certificate_not_after: Some(1), ..Default::default() };
     let listed = eventually("warnings about the worker", async || {
-        session.send(Said::Usage(usage.clone())).await;
+        session.send(ToManager::Usage(usage.clone())).await;
         let listed = cluster.control(0).list_warnings(ListWarningsRequest::default()).await;
         let mut listed = listed.ok()?.into_inner();
         listed.warnings.retain(|warning| warning.object == "node worker-1");
@@ -124,7 +124,7 @@ async fn task_usage_is_on_demand_and_older_workers_are_named() {
         .wait_for("a watch by task", |view| view.watches.iter().any(|watch| watch.by_task))
         .await;
     let tasks = vec![usage_sum(task.0 ^ 1, 1), usage_sum(task.0, 5)];
-    session.send(Said::Usage(Usage { by_task: true, tasks, ..Default::default() })).await;
+    session.send(ToManager::Usage(Usage { by_task: true, tasks, ..Default::default() })).await;
     let row = eventually("the task's usage", async || {
         get_usage(&cluster, 0, "web").await.tasks.pop().filter(|row| row.in_use.is_some())
     })

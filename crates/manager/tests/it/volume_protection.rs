@@ -1,4 +1,5 @@
-//! Tests of the user API for second copies, snapshots and backups of volumes.
+//! Tests of the user API for second copies, snapshots and backups of volumes. The *home* is the node that stores a
+//! volume's data, the *second copy* is a replica on another node, and a *takeover* is the failover to that replica.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::restore_volume_request::Source;

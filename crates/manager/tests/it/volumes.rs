@@ -1,9 +1,11 @@
-//! Tests of the volume instructions that workers receive: which copy a task uses, and which data to move.
+//! Tests of the volume instructions that workers receive: which copy a task uses, and which data to move. A *copy* is
+//! the data of a volume on one node, the *home* is the node with the authoritative copy, and a *ticket* identifies one
+//! move.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as dispatcher;
 use cluster_pb::dispatcher::v1::image_request::Ask;
-use cluster_pb::dispatcher::v1::worker_message::Item as Said;
+use cluster_pb::dispatcher::v1::worker_message::Item as ToManager;
 use cluster_pb::types::v1 as types;
 
 use crate::harness::{TestCluster, spec};
@@ -124,7 +126,8 @@ async fn volumes_of_one_task_move_together() {
     home.wait_for("both moves", |view| view.volume_work.send.len() == 2).await;
     let ticket = home.view.volume_work.send[0].ticket;
     let copied = vec![dispatcher::CopiedPart { ticket, last: false, error: "disk full".into() }];
-    home.send(Said::VolumeReport(dispatcher::VolumeReport { copied, ..Default::default() })).await;
+    home.send(ToManager::VolumeReport(dispatcher::VolumeReport { copied, ..Default::default() }))
+        .await;
     home.wait_for("both moves to fail", |view| view.volume_work.send.is_empty()).await;
 }
 

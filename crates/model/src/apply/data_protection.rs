@@ -2,7 +2,8 @@
 //! submodules.
 //!
 //! A *part* is one node-local instance of a volume, its *home* is the node that has it, and its *second copy* is its
-//! replica.
+//! replica. An *epoch* numbers one copy of a part, and a *ticket* is the id of one operation. An *aside* is replaced
+//! data that is kept for a limited time.
 
 mod backup_sets;
 mod backups;

@@ -252,6 +252,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
+    /// Sets or removes the key digest of the service's deploy hook, unless the stored digest differs from `before`.
     fn set_hook(
         &mut self,
         id: ServiceId,

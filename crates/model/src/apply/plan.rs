@@ -1,4 +1,6 @@
 //! Applies plans. Each step is checked against the current state, and refused if it is stale.
+//!
+//! A task's `beside` field names the old task of its slot, which may keep running while the new task starts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +24,7 @@ impl ApplyContext<'_> {
         let mut accepted = 0;
         let mut refused = 0;
         for plan_step in changes {
-            let (applied, total) = self.plan_step(at_ms, plan_step);
+            let (applied, total) = self.apply_step(at_ms, plan_step);
             accepted += applied;
             refused += total - applied;
         }
@@ -30,7 +32,7 @@ impl ApplyContext<'_> {
     }
 
     /// Applies one step. Returns the number of accepted operations and the total number of operations.
-    fn plan_step(&mut self, at_ms: u64, plan_step: &PlanStep) -> (u32, u32) {
+    fn apply_step(&mut self, at_ms: u64, plan_step: &PlanStep) -> (u32, u32) {
         let single = |is_applied: bool| (u32::from(is_applied), 1);
         match plan_step {
             PlanStep::CreateTasks { service, revision, base, tasks } => (

@@ -151,8 +151,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Removes changes from the queue. Changes that require one of them fail, because they would mistake the old
-    /// version of the dependency for the new version.
+    /// Removes changes from the queue. Other queued changes that require a removed change are marked as failed, because
+    /// they would otherwise mistake the old version of that service for the new version.
     pub(super) fn withdraw_changes(&mut self, changes: &[(String, u64)]) -> ApplyReply {
         let mut withdrawn = BTreeSet::new();
         for (name, version) in changes {

@@ -15,7 +15,7 @@ use crate::state::State;
 use crate::validate::ValidationError;
 
 impl ApplyContext<'_> {
-    pub(super) fn security_command(
+    pub(super) fn change_security(
         &mut self,
         security_command: &SecurityCommand,
     ) -> Result<ApplyReply, ApplyError> {

@@ -1,7 +1,8 @@
 //! Creates and removes volumes, and resets their parts. Only these commands delete volume data. The submodules bind
 //! parts to the node of their first task, and move them.
 //!
-//! A *part* is one node-local instance of a volume, and its *home* is the node that has it.
+//! A *part* is one node-local instance of a volume, and its *home* is the node that has it. An *epoch* numbers one copy
+//! of a part, and a *ticket* is the id of one transfer or replication.
 
 mod moves;
 mod parts;

@@ -11,7 +11,8 @@ pub struct Envelope {
     pub version: ClusterVersion,
     /// The user that events name as the cause, or empty if the managers acted on their own.
     pub user: String,
-    /// The time for events. Without it, they get the command's own time, or that of the last event.
+    /// The time that events record. If it is `None`, they get the command's own time, or else the time of the last
+    /// event.
     pub at_ms: Option<u64>,
     pub body: Command,
 }

@@ -17,7 +17,7 @@ pub const WRITTEN_BY_THIS_PLAN: u64 = u64::MAX;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PlanStep {
     /// Creates tasks. The i-th task gets the id `base + i`. Refused for a slot that is already filled by any task other
-    /// than the new task's `beside`.
+    /// than the old task that [`NewTask::beside`] names.
     CreateTasks { service: ServiceId, revision: u32, base: TaskId, tasks: Vec<NewTask> },
     /// Assigns a task to a node. Refused if the task already has a node, or no longer fits on this node.
     Assign { task: TaskId, node: NodeId },
@@ -55,12 +55,14 @@ pub enum PlanStep {
     /// Removes a job that a schedule launched, or whose time to live has expired. Refused if its run was replaced,
     /// finished or reopened in the meantime.
     RemoveJob { service: ServiceId, started_at_ms: u64, finished_at_ms: u64 },
-    /// Makes the task's node the home of its legacy volumes; see `volume`. Refused if all of them already have a home.
+    /// Records the task's node as the home (the node with the data) of its legacy volumes; see `volume`. Refused if all
+    /// of them already have a home.
     BindVolumes { task: TaskId },
     /// Restarts a schedule from `date_ms`, because its last launch was recorded with a clock that ran far ahead.
     /// Refused if the last launch has changed.
     SetBackLaunches { parent: ServiceId, last_launch_ms: u64, date_ms: u64 },
-    /// Moves a part away from its home. Refused if the part's epoch has changed, or the part is already moving.
+    /// Moves a part (a node-local instance of a volume) to another node. `ticket` is the id of the transfer. Refused if
+    /// the part's current copy no longer has the number `epoch`, or the part is already moving.
     MovePart { volume: String, part: PartName, epoch: u64, to: NodeId, ticket: u64 },
     /// Applies a queued change whose dependencies are met. Refused if the change was replaced or removed.
     MakeQueued { service: String, version: u64 },

@@ -92,7 +92,8 @@ pub enum ServiceChange {
         /// The tasks whose slots are removed first if this update scales the service down.
         give_up: Vec<TaskId>,
     },
-    /// Removes the service `old`, of which a user read `version`, and creates another one, which may have its name.
+    /// Removes the service `old` and creates a new service, which may have the same name. `version` is the version of
+    /// `old` that the user read.
     Replace {
         old: ServiceId,
         version: u64,

@@ -114,7 +114,7 @@ fn parse_rule(text: &str, rest: &str) -> Result<ConstraintRule, ParseConstraintE
         return Ok(if negated { ConstraintRule::NotExists } else { ConstraintRule::Exists });
     }
     if let Some(after) = strip_keyword(word, "in") {
-        let values = list(text, after.trim())?;
+        let values = parse_list(text, after.trim())?;
         return Ok(if negated {
             ConstraintRule::NotIn(values)
         } else {
@@ -130,7 +130,7 @@ fn strip_keyword<'a>(text: &'a str, word: &str) -> Option<&'a str> {
     (rest.is_empty() || rest.starts_with(|c: char| c.is_whitespace() || c == '(')).then_some(rest)
 }
 
-fn list(text: &str, list: &str) -> Result<Vec<String>, ParseConstraintError> {
+fn parse_list(text: &str, list: &str) -> Result<Vec<String>, ParseConstraintError> {
     let invalid = || ParseConstraintError::InvalidList(escape_for_error(text));
     let inner =
         list.strip_prefix('(').and_then(|list| list.strip_suffix(')')).ok_or_else(invalid)?;

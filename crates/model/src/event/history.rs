@@ -49,15 +49,12 @@ pub(crate) struct StoredHistory {
 pub enum EventTopic {
     /// The pending tasks of a service. This variant must stay first; see [`EventHistory::waiting`].
     Waiting(String),
+    /// The start and the end of an outage in which many nodes became unreachable at once.
     Storm,
     /// Node events that can cause tasks to leave the node.
     Node(String),
     /// Tasks of a service that leave a node.
-    Leaving {
-        service: String,
-        node: String,
-        is_lost: bool,
-    },
+    Leaving { service: String, node: String, is_lost: bool },
     /// Events that are counted when they repeat.
     Repeating {
         kind: EventKind,

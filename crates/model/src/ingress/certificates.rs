@@ -136,13 +136,14 @@ pub enum CertificateChange {
     /// Replaces the internal CA by its successor, which must have this certificate. Hosts keep their certificates until
     /// the leader has issued new ones.
     FinishCaRotation { certificate_pem: String },
-    /// Removes an upload. Hosts that have no other valid certificate at `date_ms` keep serving it until one is issued.
+    /// Removes an uploaded certificate gracefully. Hosts that have no other valid certificate at `date_ms` keep serving
+    /// this *retired* upload until a new certificate is issued.
     RetireUpload { host: String, date_ms: u64 },
     /// Acts as `Retry` with `new_key`, and also adds a [`PendingRevocation`] of the host's ACME certificate.
     ReplaceKey { host: String },
     /// Records an attempt to revoke a certificate. An unknown `id` is ignored.
     RecordRevocation { id: u64, outcome: RevocationOutcome },
-    /// Removes an upload, and the retired uploads of the hosts that its name covers.
+    /// Removes an uploaded certificate at once. Hosts that match `host` also stop serving their retired uploads.
     WithdrawUpload { host: String },
 }
 

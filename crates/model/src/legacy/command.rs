@@ -1,6 +1,8 @@
-//! The layout of command sets 1 to 12. Set 12 was written only by development builds of 0.4.0.
+//! The layout of command sets 1 to 12. A *command set* is a version of the command format, and its number is the first
+//! byte of a log entry. Set 12 was written only by development builds of 0.4.0.
 //!
-//! A variant is identified by its position. Five variants write a service, and `By` adds a user and a time to another.
+//! A variant is identified by its position. Five variants write a service. `By` is a prefix that adds a user and a time
+//! to the command that follows it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

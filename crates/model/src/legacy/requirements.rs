@@ -6,8 +6,8 @@ use crate::secrets::FileKind;
 use crate::spec::{ContainerOptions, TaskSpec};
 use crate::version::ClusterVersion;
 
-/// Returns the oldest worker that runs a task exactly as its spec demands. `apply` checks this for the entries of old
-/// logs, so the levels 1 and 2 stay, although no released worker reports them.
+/// Returns the oldest worker version that runs a task exactly as its spec demands. `apply` also checks this when it
+/// replays old logs, so the versions 1 and 2 are kept, although no released worker reports them.
 pub(crate) fn worker_version(spec: &TaskSpec) -> ClusterVersion {
     let options = &spec.container.options;
     if has_options_of_0_3(options) {

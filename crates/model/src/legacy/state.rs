@@ -126,7 +126,8 @@ struct Format8 {
     next: Option<Format9>,
 }
 
-/// Every cluster has events, so the outer groups may be present only to hold this one. The two flags record that.
+/// Every cluster has events, so the groups of formats 4 and 8 may be present only to hold this group. The two flags
+/// record whether the cluster has really had volumes and data protection.
 #[derive(PartialEq, Serialize, Deserialize)]
 struct Format9 {
     has_had_volumes: bool,

@@ -20,7 +20,7 @@ fn task_specs(state: &State) -> impl Iterator<Item = &TaskSpec> {
     of_services.chain(state.queue().map(|queued| &queued.change.spec().task))
 }
 
-/// Whether 0.3.0 would refuse or lose a part of the state.
+/// Whether 0.3.0 would refuse the state, or lose some of its data.
 pub(super) fn state_needs_0_4(state: &State) -> bool {
     let (data, certificates) = (state.data_settings(), state.certificates());
     task_specs(state).any(spec_needs_0_4)

@@ -1,4 +1,5 @@
-//! The cluster-wide data protection settings. The protection state of each part is stored in its volume.
+//! The cluster-wide data protection settings. The protection state of each part (a node-local instance of a volume),
+//! such as its replica or *second copy*, is stored in its volume.
 
 use std::sync::{Arc, LazyLock};
 

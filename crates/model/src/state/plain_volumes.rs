@@ -1,4 +1,5 @@
-//! The homes of plain volumes, which have no object in the state.
+//! The homes of plain volumes, which are volumes of older releases without an object in the state. A *part* is the data
+//! of one service slot, and its *home* is the node that has that data.
 
 use std::ops::Bound;
 

@@ -1,4 +1,5 @@
-//! Volumes in the state.
+//! Volumes in the state. A *part* is one node-local instance of a volume, and an *epoch* numbers one copy of a part. A
+//! *discard* is a request that a node deletes a copy.
 
 use std::sync::Arc;
 
@@ -146,8 +147,8 @@ impl State {
         self.edit_data_settings(|settings| settings.backup_credentials = secret);
     }
 
-    /// Gives a recovered cluster's backups host names that differ from the original's. Without a backup key this is not
-    /// needed, because the two clusters will get different keys and cannot share a repository.
+    /// Makes a recovered cluster store its backups under different restic host names than the original cluster. Without
+    /// a backup key this is not needed, because the two clusters will get different keys and cannot share a repository.
     pub fn fork_backups(&mut self, date_ms: u64) {
         if self.data_settings().backup_key.is_some() {
             self.edit_data_settings(|settings| settings.recoveries_ms.push(date_ms));

@@ -63,8 +63,8 @@ pub enum StatusReason {
     FailedWhileReady,
 }
 
-/// The reason why a task has no node. If nodes fail for different reasons, the first variant counts: where some nodes
-/// violate a constraint and the others are full, more capacity is the remedy.
+/// The reason why a task has no node. If nodes are unsuitable for different reasons, the variant that is declared first
+/// is reported. For example, if some nodes violate a constraint and the rest are full, more capacity is the remedy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PendingReason {
     /// The previous task of the slot could not start.
@@ -212,7 +212,8 @@ impl Task {
                 port => closed.targets.contains(&port).then_some(port),
             };
         }
-        // Only workers know the default port, which depends on the image. It is the port that nothing else names.
+        // Only workers know the default port, which depends on the image. A closed port is assumed to be the default
+        // port if no published port and no route names it.
         let mut published = service.ports.iter().chain(&service.spec.task.host_ports);
         let is_named = published
             .any(|port| (port.protocol, port.target) == (TransportProtocol::Tcp, closed.first))

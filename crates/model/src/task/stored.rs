@@ -11,7 +11,7 @@ use crate::sparse::Sparse;
 
 type GenericResources = [(String, Vec<String>)];
 
-// The order of fields is the stored format.
+// The order of fields is the stored format. `Task` and `TaskExtras` document the fields.
 #[derive(Serialize, Deserialize)]
 struct StoredTask<'a> {
     id: TaskId,

@@ -25,7 +25,8 @@ pub fn admission(before: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(),
     check_string_sizes(before, container)
 }
 
-/// Checks the scope in the Docker API label. Older releases store any value, and an unknown value grants nothing.
+/// Checks the access level (*scope*) in the Docker API label. Older releases store any value, and an unknown value
+/// grants nothing.
 fn check_docker_scope(
     before: Option<&ServiceSpec>,
     spec: &ServiceSpec,

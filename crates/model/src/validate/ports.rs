@@ -49,7 +49,8 @@ pub(super) fn service(spec: &ServiceSpec) -> Result<(), ValidationError> {
     Ok(())
 }
 
-/// Validates one port. Mesh ports are bound on every node, so they conflict with host ports, and both share `seen`.
+/// Validates one port. Cluster-wide published ports are bound on every node and so conflict with host ports. `seen`
+/// therefore collects the ports of both kinds.
 fn check_port(
     field: &str,
     port: PortSpec,

@@ -1,5 +1,5 @@
-//! Backups of a part. The state holds only the newest backup and the running operation. The full list is in the
-//! repository.
+//! Backups of a part (a node-local instance of a volume). The state holds only the newest backup and the running
+//! operation. The full list is in the repository.
 
 use std::fmt;
 use std::str::FromStr;
@@ -49,13 +49,13 @@ pub struct BackupRun {
     /// Identifies the run in the reports of its node.
     pub ticket: u64,
     pub work: BackupOperation,
-    /// The node that runs the operation: the home, or the node of the second copy.
+    /// The node that runs the operation: the part's own node (its home), or the node of its replica (the second copy).
     pub node: NodeId,
     pub begun_at_ms: u64,
     /// The task that produces the dump.
     #[serde(default, skip_serializing_if = "is_default")]
     pub task: Option<TaskId>,
-    /// Whether the part's tasks are stopped for the run, which closes the part.
+    /// Whether the part's tasks are stopped for the run. The part is then *closed*: no task may start with it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub stops: bool,
     /// All members of its backup set, this part included. It is empty if the part is backed up alone.
@@ -113,8 +113,8 @@ pub struct BackupRetention {
 }
 
 impl BackupRun {
-    /// The ticket under which the node opens the repository. It differs from that of the backup, so that a repeated
-    /// report of the first step cannot end the second.
+    /// Returns the ticket (operation id) for the first step, in which the node opens the repository. It differs from
+    /// the backup's ticket, so that a repeated report of that step cannot finish the backup itself.
     pub fn opening_ticket(&self) -> u64 {
         !self.ticket
     }

@@ -1,4 +1,5 @@
-//! Second copies, which are the replicas of parts, and takeover, which is the failover to a second copy.
+//! Second copies, which are the replicas of parts, and takeover, which is the failover to a second copy. A *part* is
+//! one node-local instance of a volume, its *home* is the primary node, and an *epoch* numbers one copy of a part.
 //!
 //! *Flow*: the home replicates changes to another node, and reports whether the copy is current or late. A container
 //! that uses the part runs only while a manager or that node responds to its worker: this is its *lease*. When the home

@@ -1,4 +1,6 @@
-//! Determines which part of a volume a task gets, and on which node that part is.
+//! Determines which part (node-local instance) of a volume a task gets, and which node has that part: its *home*.
+//!
+//! No task may start with a *closed* part. *Plain* volumes come from older releases, and have no volume object.
 
 use crate::fit::PlacementRequest;
 use crate::id::{NodeId, ServiceId};

@@ -1,4 +1,5 @@
-//! Data protection settings (second copies, snapshots and backups), for one volume and for the whole cluster.
+//! Data protection settings (second copies, snapshots and backups), for one volume and for the whole cluster. A *part*
+//! is one node-local instance of a volume, and its *second copy* is its replica on another node.
 
 use std::fmt;
 

@@ -1,5 +1,8 @@
 //! Earlier versions of a part's data, and restores from them. A restore does not delete the data that it replaces
 //! immediately. That data is *set aside* for a limited time.
+//!
+//! A *part* is one node-local instance of a volume, and its *home* is the node that has it. An *epoch* numbers one copy
+//! of a part. No task may start with a *closed* part. A *dump* is a backup that a command in the task writes and reads.
 
 use std::fmt;
 
@@ -75,8 +78,8 @@ pub struct PartRestore {
 /// Parts that are restored atomically: either all get their restored data, or all keep their current data. They stay
 /// closed until the outcome is decided.
 ///
-/// A member that is restored in place has its new data as soon as it is staged. If another member fails, a second
-/// restore brings back the data that the first one set aside.
+/// A member is *staged* once its restored data is complete. A member that is restored in place has already replaced its
+/// data by then. If another member fails, a second restore brings back the data that the first restore set aside.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreSet {

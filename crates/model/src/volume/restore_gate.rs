@@ -1,8 +1,9 @@
 //! Tasks that run while their data is restored get no connections, because the restore would erase clients' writes.
 //!
 //! This is computed from the restore and is not stored in the task, because the task's readiness still determines when
-//! the dump is read. `apply` does not raise the endpoints version when a restore starts or ends, because it must agree
-//! with 0.3.0. Equal versions therefore do not imply equal endpoints; compare them with [`State::has_same_endpoints`].
+//! it loads the *dump* (a backup that a command produced). `apply` does not raise the endpoints version when a restore
+//! starts or ends, because it must agree with 0.3.0. Equal versions therefore do not imply equal endpoints; compare
+//! them with [`State::has_same_endpoints`].
 
 use std::collections::BTreeSet;
 

@@ -1,3 +1,4 @@
+//! Tests of volumes. A *part* is a node-local instance, its *home* is its node, and an *epoch* numbers one copy.
 use std::sync::Arc;
 
 use super::transfer::TransferReport;

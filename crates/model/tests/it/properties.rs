@@ -143,7 +143,8 @@ fn command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// If `honest` is set, rewrites a command to name the current versions, so that enough updates are accepted.
+/// If `honest` is set, replaces the object versions in a command with the current versions, so that enough updates are
+/// accepted.
 fn with_current_versions(state: &State, command: Command, honest: bool) -> Command {
     match command {
         Command::WriteService(write) if honest => {

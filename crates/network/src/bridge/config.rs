@@ -117,14 +117,14 @@ impl NetworkNotice {
     }
 
     pub(super) fn from_blocker(blocker: FirewallBlocker) -> Self {
-        let FirewallBlocker { traffic: way, chain: place, remedy, .. } = blocker;
-        match way {
+        let FirewallBlocker { traffic, chain, remedy, .. } = blocker;
+        match traffic {
             FirewallTraffic::Outbound | FirewallTraffic::Reply => {
-                NetworkNotice::ForwardDropped { chain: place, remedy }
+                NetworkNotice::ForwardDropped { chain, remedy }
             }
-            FirewallTraffic::ToHost => NetworkNotice::HostPortsBlocked { chain: place, remedy },
+            FirewallTraffic::ToHost => NetworkNotice::HostPortsBlocked { chain, remedy },
             FirewallTraffic::Inbound(ports) => {
-                NetworkNotice::NodePortsBlocked { ports, chain: place, remedy }
+                NetworkNotice::NodePortsBlocked { ports, chain, remedy }
             }
         }
     }

@@ -72,7 +72,8 @@ impl ListeningPorts {
 
     /// Returns the requested ports that cannot be reached from outside the container.
     pub fn unreachable(&self, ports: &[u16]) -> Vec<UnreachablePort> {
-        // Managers derive rollout gates from the listed ports, so the requested ones have priority. Routed ports are last.
+        // The list of open ports is bounded, and managers derive from it the ports that a rollout waits for. Requested
+        // ports therefore have priority, starting with the ports of routes, which come last in `ports`.
         let requested = ports.iter().rev().filter(|port| self.reachable.contains(port));
         let mut open = BTreeSet::new();
         for port in requested.chain(&self.reachable) {
@@ -107,17 +108,17 @@ impl UnreachablePort {
 impl fmt::Display for UnreachablePort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (open_ports, label) = match self {
-            UnreachablePort::NotListening { port, open_ports: others } => {
+            UnreachablePort::NotListening { port, open_ports: ports } => {
                 write!(f, "port {port} is published, but nothing listens on it in the container")?;
-                (others, "its programs listen on")
+                (ports, "its programs listen on")
             }
-            UnreachablePort::LoopbackOnly { port, open_ports: others } => {
+            UnreachablePort::LoopbackOnly { port, open_ports: ports } => {
                 write!(
                     f,
                     "port {port} is published, but its program listens on 127.0.0.1 only, which nobody \
                      outside the container reaches; let it listen on 0.0.0.0"
                 )?;
-                (others, "open ports:")
+                (ports, "open ports:")
             }
         };
         if !open_ports.is_empty() {

@@ -41,7 +41,7 @@ pub struct SimulatedPacket<'a> {
     pub port: Option<u16>,
     /// Whether the packet is a reply rather than the first packet of a connection.
     pub is_reply: bool,
-    /// Whether the packet counts as accepted by a rule that might match it, such as a rule for specific senders.
+    /// Whether a rule that only might match, such as a rule for specific senders, counts as accepting the packet.
     pub is_optimistic: bool,
 }
 

@@ -1,4 +1,6 @@
 //! The resolver's input: a snapshot of the cluster's names and addresses.
+//!
+//! An *application* is a stack of services. A *slot* identifies one replica of a service.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,7 +14,7 @@ use crate::{Ipv6Prefix, Subnet};
 pub struct DnsDirectory {
     /// All services of the cluster that are attached to a network, including networks without tasks on this node.
     pub services: Vec<DnsService>,
-    /// The tasks of this node, by each of their addresses. The resolver serves no other clients.
+    /// The DNS clients: the tasks of this node, by each of their addresses. The resolver serves no other clients.
     pub askers: BTreeMap<Ipv4Addr, DnsClient>,
     /// All subnets of the cluster. Reverse lookups in them are never forwarded.
     pub inside: Vec<Subnet>,

@@ -91,8 +91,8 @@ pub fn hosts(
 mod tests {
     use super::*;
 
-    fn strings(strings: &[&str]) -> Vec<String> {
-        strings.iter().map(|word| (*word).to_owned()).collect()
+    fn strings(words: &[&str]) -> Vec<String> {
+        words.iter().map(|word| (*word).to_owned()).collect()
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Resolves a name or an address for the task that sent the query. An application is a stack of services.
+//! Resolves a name or an address for the task that sent the query. An *application* is a stack of services, and a
+//! *slot* identifies one replica of a service: `1` in `web-1`.
 
 use std::collections::{HashMap, HashSet};
 use std::net::Ipv4Addr;
@@ -98,7 +99,7 @@ impl NameIndex {
         };
         let found = match labels {
             [port, "_tcp" | "_udp", service @ ..] if port.starts_with('_') => {
-                self.port(client, &port[1..], service)
+                self.resolve_srv(client, &port[1..], service)
             }
             ["tasks", service @ ..] if !service.is_empty() => {
                 let tasks = |found: ServiceMatch<'_>| found.tasks(client, |_| true);
@@ -219,7 +220,7 @@ impl NameIndex {
         let (first, rest) = labels.split_first()?;
         let resolve_slot = |service: &str, slot: &str, rest: &[&str]| {
             let found = self.find_services(client, &[&[service], rest].concat())?;
-            found.iter().find_map(|found| found.slot(client, slot))
+            found.iter().find_map(|found| found.resolve_slot(client, slot))
         };
         let exact = || {
             let (service, rest) = rest.split_first()?;
@@ -243,11 +244,16 @@ impl NameIndex {
         let services = positions.map(|position| &self.directory.services[*position]);
         let matching =
             services.filter(|candidate| hostname(&candidate.name, slot).eq_ignore_ascii_case(name));
-        oldest_visible(client, matching, None)?.slot(client, slot)
+        oldest_visible(client, matching, None)?.resolve_slot(client, slot)
     }
 
     /// Resolves an SRV query to the given port on every ready task of the service.
-    fn port(&self, client: &DnsClient, port: &str, service: &[&str]) -> Option<LookupResult> {
+    fn resolve_srv(
+        &self,
+        client: &DnsClient,
+        port: &str,
+        service: &[&str],
+    ) -> Option<LookupResult> {
         let port = port.parse().ok()?;
         let found = self.find_services(client, service)?;
         let targets = found.iter().flat_map(|found| {
@@ -304,7 +310,7 @@ impl ServiceMatch<'_> {
     }
 
     /// Resolves a slot to the address of its task, preferring a ready task and then the newest.
-    fn slot(&self, client: &DnsClient, slot: &str) -> Option<LookupResult> {
+    fn resolve_slot(&self, client: &DnsClient, slot: &str) -> Option<LookupResult> {
         let own = self.client_task(client).filter(|own| own.slot.eq_ignore_ascii_case(slot));
         if let Some(address) = own.and_then(|own| self.own_address(client, own)) {
             return Some(LookupResult::Addresses(vec![address]));

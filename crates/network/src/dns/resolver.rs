@@ -109,7 +109,7 @@ impl DnsResolver {
             };
             let IpAddr::V4(client) = from.ip() else { continue };
             let query = &query[..length];
-            match self.0.reply(client, query, DnsTransport::Udp) {
+            match self.0.handle_query(client, query, DnsTransport::Udp) {
                 QueryAction::Respond(response) => self.0.send(&response, from).await,
                 QueryAction::Ignore => {}
                 QueryAction::Forward => {
@@ -155,7 +155,7 @@ impl DnsResolver {
 }
 
 impl ResolverInner {
-    fn reply(&self, client: Ipv4Addr, query: &[u8], transport: DnsTransport) -> QueryAction {
+    fn handle_query(&self, client: Ipv4Addr, query: &[u8], transport: DnsTransport) -> QueryAction {
         let index = self.index.read().unwrap_or_else(PoisonError::into_inner).clone();
         index.handle_query(client, query, transport, rand::random())
     }
@@ -186,7 +186,7 @@ impl ResolverInner {
         loop {
             let query = upstream::read_message(&mut stream, MAX_TCP_QUERY_BYTES);
             let query = tokio::time::timeout(TCP_IDLE_TIMEOUT, query).await??;
-            let response = match self.reply(client, &query, DnsTransport::Tcp) {
+            let response = match self.handle_query(client, &query, DnsTransport::Tcp) {
                 QueryAction::Respond(response) => response,
                 QueryAction::Forward => self.forward(client, &query, DnsTransport::Tcp).await,
                 QueryAction::Ignore => return Ok(()),

@@ -1,4 +1,4 @@
-//! Parses a DNS query and builds its response.
+//! Parses a DNS query and builds its response. The directory's `askers` are the local tasks that may send queries.
 
 use std::net::{IpAddr, Ipv4Addr};
 

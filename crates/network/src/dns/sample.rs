@@ -6,7 +6,7 @@ use super::directory::{DnsAttachment, DnsClient, DnsDirectory, DnsService, DnsTa
 use super::lookup::NameIndex;
 
 pub const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 2);
-/// A client that belongs to the application `shop`.
+/// A client that belongs to the application (stack) `shop`.
 pub const SHOP_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 3);
 
 fn service(name: &str, created: u64, network: &str, address: Option<[u8; 4]>) -> DnsService {

@@ -1,4 +1,5 @@
-//! Tests of DNS queries against the sample directory.
+//! Tests of DNS queries against the sample directory. An *application* is a stack of services, and the directory's
+//! `askers` are the local tasks that may send queries.
 
 use std::net::Ipv4Addr;
 

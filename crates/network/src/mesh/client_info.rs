@@ -1,4 +1,5 @@
-//! Passes the client's address to containers, as the source address or in a PROXY protocol header.
+//! Passes the client's address to containers, as the source address ([`ClientAddressMode::Visitor`]) or in a PROXY
+//! protocol header.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 

@@ -230,7 +230,7 @@ impl OpenConnection {
     }
 }
 
-/// Holds one unit of the table's connection counts, and releases it on drop.
+/// Counts one connection or connection attempt in the table, until the guard is dropped.
 struct CountGuard {
     core: Arc<MeshCore>,
     task_id: String,
@@ -268,8 +268,8 @@ impl DialAttempt {
                 AtomicBool::new(matches!(self.origin, ConnectionOrigin::Ingress(_)));
         }
         guard.core.released.notify_waiters();
-        let ConnectionTokens { stop_dialing: withdrawn, abort: cut } = self.tokens;
-        promoted.then_some(OpenConnection { abort: cut, withdrawn, guard: self.guard })
+        let ConnectionTokens { stop_dialing: withdrawn, abort } = self.tokens;
+        promoted.then_some(OpenConnection { abort, withdrawn, guard: self.guard })
     }
 }
 

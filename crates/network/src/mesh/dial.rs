@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use cluster_daemon::lock;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::{Instant as Deadline, sleep, sleep_until, timeout};
+use tokio::time::{Instant as TokioInstant, sleep, sleep_until, timeout};
 
 use super::client_info::ClientInfo;
 use super::core::{MeshCore, OpenConnection};
@@ -89,7 +89,7 @@ pub(super) async fn connect_any(
     client: SocketAddr,
 ) -> Option<(UpstreamConnection, OpenConnection)> {
     let limits = &core.config.limits;
-    let deadline = Deadline::now() + limits.dial_deadline;
+    let deadline = TokioInstant::now() + limits.dial_deadline;
     let mut delay = limits.backoff / 8;
     loop {
         match try_backends(core, port, client, deadline).await {
@@ -100,7 +100,7 @@ pub(super) async fn connect_any(
         }
         loop {
             // Add jitter, so that clients that wait for the same worker do not all retry at once.
-            let retry_at = Deadline::now() + delay.mul_f64(rand::random_range(0.75..1.25));
+            let retry_at = TokioInstant::now() + delay.mul_f64(rand::random_range(0.75..1.25));
             if retry_at >= deadline {
                 return None;
             }
@@ -120,7 +120,7 @@ async fn try_backends(
     core: &Arc<MeshCore>,
     port: ProtocolPort,
     client: SocketAddr,
-    deadline: Deadline,
+    deadline: TokioInstant,
 ) -> DialOutcome {
     let (start, source) = {
         let mut table = core.table();
@@ -317,10 +317,10 @@ async fn request_connection(
     pooled: WorkerConnection,
     client_info: Option<&ClientInfo>,
 ) -> Result<BoxStream, DialError> {
-    let WorkerConnection { mut stream, max_format: newest } = pooled;
+    let WorkerConnection { mut stream, max_format } = pooled;
     // An older worker accepts ingress connections only if the port is also published.
-    let is_routed = client_info.is_none() && newest >= FORMAT_ROUTED;
-    let client_info = client_info.copied().filter(|_| newest >= FORMAT_WITH_CLIENT);
+    let is_routed = client_info.is_none() && max_format >= FORMAT_ROUTED;
+    let client_info = client_info.copied().filter(|_| max_format >= FORMAT_WITH_CLIENT);
     let bytes = encode_preamble(core, backend, client_info, is_routed)?;
     let response = pool::exchange(core, &mut stream, &bytes).await;
     match ReplyStatus::decode(response.map_err(DialError::Node)?) {
@@ -357,9 +357,8 @@ async fn open_tunnel_flow(
         Some(tunnel) => tunnel,
         None => {
             let pooled = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
-            let WorkerConnection { mut stream, max_format: newest } =
-                pooled.map_err(DialError::Node)?;
-            if newest < FORMAT_UDP_TUNNEL {
+            let WorkerConnection { mut stream, max_format } = pooled.map_err(DialError::Node)?;
+            if max_format < FORMAT_UDP_TUNNEL {
                 return Err(DialError::UdpUnsupported);
             }
             pool::exchange(core, &mut stream, &UDP_TUNNEL_REQUEST)
@@ -388,5 +387,5 @@ fn record_dial_failure(core: &MeshCore, backend: &Backend, failure: &DialError) 
         }
         _ => OutlierId::Task(backend.task_id.clone()),
     };
-    core.table().suspect(outlier, Instant::now());
+    core.table().mark_outlier(outlier, Instant::now());
 }

@@ -1,4 +1,5 @@
-//! The mesh's input: the backends of each port.
+//! The mesh's input: the backends of each port. *Ingress* is the HTTP proxy, and its *routes* map host names to
+//! services.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -53,7 +53,8 @@ pub(super) async fn serve(
     match dialed {
         Ok(container) => {
             core.counters.connected.add(1);
-            relay::client(core, client, TcpUpstream::Container(container), &connection).await;
+            relay::client_to_backend(core, client, TcpUpstream::Container(container), &connection)
+                .await;
         }
         Err(error) => {
             tracing::debug!(task_id, target, %error, "the container does not accept connections");

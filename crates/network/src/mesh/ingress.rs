@@ -1,4 +1,4 @@
-//! The Unix socket on which ingress requests connections to tasks.
+//! The Unix socket on which ingress, the HTTP proxy that serves routes, requests connections to tasks.
 //!
 //! Ingress sends a preamble and receives a status byte. With `Connected` it also receives a socket, which is connected
 //! directly to a local task or relayed to the worker of a remote task. The connection is counted until ingress closes
@@ -33,8 +33,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Time allowed after ingress closes a connection, for its last bytes to be sent and the task to close cleanly.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Listens until the returned guard is dropped; established connections outlive the guard. The socket replaces that of
-/// the previous process, so call this only once the tasks are known.
+/// Listens until the returned guard is dropped; established connections outlive the guard. The new socket replaces the
+/// previous process's socket, so call this only after the mesh has received its tasks.
 pub(super) fn start(core: &Arc<MeshCore>, socket: &IngressSocket) -> DropGuard {
     let cancel = core.closing.child_token();
     if cancel.is_cancelled() {

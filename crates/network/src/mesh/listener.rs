@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::core::MeshCore;
 use super::dial::{self, UpstreamConnection};
-use super::ports::{Leads, PortProtocol, ProtocolPort};
+use super::ports::{PortDestination, PortProtocol, ProtocolPort};
 use super::socket::{self, configure_client_socket, reset_on_close};
 use super::udp_listener::UdpListener;
 use super::{host_port, relay, udp};
@@ -29,7 +29,7 @@ pub(super) struct PortListener {
 
 impl PortListener {
     /// Starts the listener. The first attempt to bind the port completes before this returns.
-    pub fn start(core: &Arc<MeshCore>, port: ProtocolPort, port_target: Leads) -> Self {
+    pub fn start(core: &Arc<MeshCore>, port: ProtocolPort, port_target: PortDestination) -> Self {
         let cancel = core.closing.child_token();
         let error = Arc::new(Mutex::new(None));
         let first_attempt = if cancel.is_cancelled() { None } else { try_bind(core, port, &error) };
@@ -120,7 +120,7 @@ async fn bind_with_retry(
 async fn serve_port(
     core: &Arc<MeshCore>,
     port: ProtocolPort,
-    port_target: &Leads,
+    port_target: &PortDestination,
     socket: BoundSocket,
     cancel: &CancellationToken,
 ) {
@@ -140,8 +140,8 @@ async fn serve_port(
         let (tracker, core, port_target) = (&core.tracker, core.clone(), port_target.clone());
         tracker.spawn(async move {
             match port_target {
-                Leads::Balanced => serve_client(&core, port, client).await,
-                Leads::Task { task_id, target, source } => {
+                PortDestination::Balanced => serve_client(&core, port, client).await,
+                PortDestination::Task { task_id, target, source } => {
                     host_port::serve(&core, &task_id, target, source, client).await;
                 }
             }
@@ -204,5 +204,5 @@ async fn serve_client(core: &Arc<MeshCore>, port: ProtocolPort, client: TcpStrea
         return;
     };
     core.counters.connected.add(1);
-    relay::client(core, client, upstream, &connection).await;
+    relay::client_to_backend(core, client, upstream, &connection).await;
 }

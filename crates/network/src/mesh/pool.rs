@@ -185,7 +185,7 @@ async fn maintain_pool(core: &MeshCore, pool: &NodePool) {
                     "worker does not respond");
                 lock(&pool.idle).clear();
                 let outlier = OutlierId::Node(pool.node_id.clone());
-                core.table().suspect(outlier, Instant::now());
+                core.table().mark_outlier(outlier, Instant::now());
                 outage.record_failure(core, pool);
                 sleep(delay.mul_f64(rand::random_range(0.75..1.25))).await;
                 // Keep the back-off short, because clients wait until this loop detects the recovery.

@@ -50,11 +50,11 @@ impl fmt::Display for ProtocolPort {
     }
 }
 
-/// Where a port leads.
+/// The destination to which a listening port forwards its clients.
 #[derive(Debug, Clone)]
-pub(super) enum Leads {
-    /// To the backends of a published port, in turn.
+pub(super) enum PortDestination {
+    /// The backends of a published port, in round-robin order.
     Balanced,
-    /// To this port of one task here.
+    /// The container port `target` of one local task.
     Task { task_id: String, target: u16, source: ClientAddressMode },
 }

@@ -93,15 +93,15 @@ impl Preamble {
         bytes[8..16].copy_from_slice(&self.version.to_be_bytes());
         let end = if self.client_info.is_some() { CLIENT_OFFSET } else { PREAMBLE_LEN };
         bytes[ID_OFFSET..end].get_mut(..id.len())?.copy_from_slice(id);
-        if let Some(ClientInfo { address: visitor, source }) = self.client_info {
+        if let Some(ClientInfo { address, source }) = self.client_info {
             let index = SOURCE_MODES.iter().position(|mode| *mode == source).unwrap_or_default();
-            let ip = match visitor.ip() {
+            let ip = match address.ip() {
                 IpAddr::V4(ip) => ip.to_ipv6_mapped(),
                 IpAddr::V6(ip) => ip,
             };
             bytes[CLIENT_OFFSET] = u8::try_from(index).unwrap_or_default();
             bytes[CLIENT_OFFSET + 1..PREAMBLE_LEN - 2].copy_from_slice(&ip.octets());
-            bytes[PREAMBLE_LEN - 2..].copy_from_slice(&visitor.port().to_be_bytes());
+            bytes[PREAMBLE_LEN - 2..].copy_from_slice(&address.port().to_be_bytes());
         }
         Some(bytes)
     }

@@ -23,7 +23,7 @@ use liveness::LivenessMonitor;
 use pipe::SplicePipe;
 
 /// Relays between a client of a published port and a backend.
-pub(super) async fn client(
+pub(super) async fn client_to_backend(
     core: &Arc<MeshCore>,
     mut client: TcpStream,
     upstream: TcpUpstream,

@@ -320,12 +320,12 @@ impl BackendTable {
         &mut self,
         task_id: &str,
     ) -> Option<(Ipv4Addr, CancellationToken)> {
-        let LocalTask { ip, removed: gone, .. } = self.local.get(task_id)?.clone();
+        let LocalTask { ip, removed, .. } = self.local.get(task_id)?.clone();
         let stop = &self.stop;
         let usage =
             self.usage.entry(task_id.to_owned()).or_insert_with(|| TaskConnections::new(stop));
         usage.host_port += 1;
-        Some((ip, gone))
+        Some((ip, removed))
     }
 
     pub fn end_host_connection(&mut self, task_id: &str) {

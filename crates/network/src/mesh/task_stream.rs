@@ -1,4 +1,5 @@
-//! The client that ingress uses to connect to a task. The `ingress` module has the server and describes the protocol.
+//! The client that ingress (the HTTP proxy) uses to connect to a task. The server is part of the mesh, which runs in
+//! the node's *traffic process*. The `ingress` module has that server and describes the protocol.
 
 use std::io::{self, IoSlice, IoSliceMut, Read as _};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::client_info::ClientInfo;
 use super::core::{MeshCore, OpenConnection};
 use super::dial::{self, UdpUpstream, UpstreamConnection};
-use super::ports::{Leads, PortProtocol, ProtocolPort};
+use super::ports::{PortDestination, PortProtocol, ProtocolPort};
 use super::preamble::Preamble;
 use super::table::ConnectionOrigin;
 use super::tls::BoxStream;
@@ -40,7 +40,7 @@ const RECEIVE_RETRY_DELAY: Duration = Duration::from_millis(20);
 pub(super) async fn receive_loop(
     core: &Arc<MeshCore>,
     port: ProtocolPort,
-    port_target: &Leads,
+    port_target: &PortDestination,
     listener: Arc<UdpListener>,
 ) {
     // Closing the port ends its flows.
@@ -101,17 +101,17 @@ pub(super) async fn receive_loop(
 async fn serve_client(
     core: &Arc<MeshCore>,
     port: ProtocolPort,
-    port_target: &Leads,
+    port_target: &PortDestination,
     reply_path: ReplyPath,
     queue: mpsc::Receiver<Vec<u8>>,
 ) {
     let ReplyPath::Client(_, FlowAddresses { client, .. }) = &reply_path else { return };
     let connected = match port_target {
-        Leads::Balanced => match dial::connect_any(core, port, *client).await {
+        PortDestination::Balanced => match dial::connect_any(core, port, *client).await {
             Some((UpstreamConnection::Udp(upstream), connection)) => Some((upstream, connection)),
             _ => None,
         },
-        Leads::Task { task_id, target, source } => {
+        PortDestination::Task { task_id, target, source } => {
             let client_info = ClientInfo::new(*client, *source);
             match core.begin_host_connection(task_id) {
                 Some((ip, connection)) => {
@@ -243,17 +243,18 @@ async fn receive_datagram(socket: &UdpSocket) -> io::Result<Vec<u8>> {
 
 /// Forwards the flows that another worker opens on this connection to local containers.
 pub(super) async fn serve_tunnel(core: &Arc<MeshCore>, stream: BoxStream) {
-    let FrameQueues { outgoing: out, incoming: mut come } = FrameQueues::spawn(core, stream);
+    let FrameQueues { outgoing: frames_out, incoming: mut frames_in } =
+        FrameQueues::spawn(core, stream);
     let closed = CancellationToken::new();
     let _closed = closed.clone().drop_guard();
     let mut flows: HashMap<u32, mpsc::Sender<Vec<u8>>> = HashMap::new();
-    while let Some(frame) = come.recv().await {
+    while let Some(frame) = frames_in.recv().await {
         match frame {
             TunnelFrame::Data(flow, datagram) => {
                 let sent = flows.get(&flow).map(|queue| queue.try_send(datagram));
                 if !matches!(sent, Some(Ok(()) | Err(mpsc::error::TrySendError::Full(_)))) {
                     flows.remove(&flow);
-                    let _ = out.try_send(TunnelFrame::End(flow));
+                    let _ = frames_out.try_send(TunnelFrame::End(flow));
                 }
             }
             TunnelFrame::End(flow) => drop(flows.remove(&flow)),
@@ -261,12 +262,12 @@ pub(super) async fn serve_tunnel(core: &Arc<MeshCore>, stream: BoxStream) {
                 let (Some(preamble), Ok(permit)) =
                     (Preamble::decode(&preamble), core.flow_permits.clone().try_acquire_owned())
                 else {
-                    let _ = out.try_send(TunnelFrame::End(flow));
+                    let _ = frames_out.try_send(TunnelFrame::End(flow));
                     continue;
                 };
                 let (sender, queue) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
                 flows.insert(flow, sender);
-                let (core, outgoing, closed) = (core.clone(), out.clone(), closed.clone());
+                let (core, outgoing, closed) = (core.clone(), frames_out.clone(), closed.clone());
                 core.tracker.clone().spawn(async move {
                     let _permit = permit;
                     tokio::select! {

@@ -131,9 +131,9 @@ pub(super) struct UdpTunnel {
 
 impl UdpTunnel {
     pub fn spawn(core: &MeshCore, stream: BoxStream) -> Arc<Self> {
-        let FrameQueues { outgoing: out, incoming: mut come } = FrameQueues::spawn(core, stream);
+        let FrameQueues { outgoing, mut incoming } = FrameQueues::spawn(core, stream);
         let tunnel = Arc::new(UdpTunnel {
-            outgoing: out,
+            outgoing,
             replies: Mutex::default(),
             next_flow_id: AtomicU32::new(0),
             closed: core.stop.child_token(),
@@ -145,7 +145,7 @@ impl UdpTunnel {
         let close = tunnel.closed.clone().drop_guard();
         tokio::spawn(async move {
             let _close = close;
-            while let Some(frame) = come.recv().await {
+            while let Some(frame) = incoming.recv().await {
                 let Some(tunnel) = weak_tunnel.upgrade() else { return };
                 match frame {
                     TunnelFrame::Data(flow, datagram) => {

@@ -50,10 +50,10 @@ impl ElementBatch {
     pub fn to_transaction(&self) -> Option<NftTransaction> {
         let mut transaction = NftTransaction::new(NFT_TABLE);
         for change in &self.0 {
-            let SetChange { family, is_add: is_new, set, elements } = change;
+            let SetChange { family, is_add, set, elements } = change;
             let elements: Option<Vec<_>> =
                 elements.iter().map(|element| element.encode(*family)).collect();
-            transaction.update_elements(family.af_number(), *is_new, set, &elements?);
+            transaction.update_elements(family.af_number(), *is_add, set, &elements?);
         }
         Some(transaction)
     }

@@ -116,22 +116,22 @@ async fn try_ensure(
     host_rules: &mut HostTableState,
     desired: &DesiredRouterState,
 ) -> Result<DirectDevice, DirectPathError> {
-    let RouterInner { router: place, host: machine, config, .. } = inner;
+    let RouterInner { router, host, config, .. } = inner;
     let Some(node) = desired.local_node() else { return Err(DirectPathError::NoPeers) };
     let IpAddr::V4(host_ip) = node.underlay else { return Err(NicError::Ipv6.into()) };
     let nic_index =
-        machine.link_with_address(node.underlay).await?.ok_or(NicError::BehindNat(host_ip))?;
-    let nics = machine.interfaces().await?;
+        host.link_with_address(node.underlay).await?.ok_or(NicError::BehindNat(host_ip))?;
+    let nics = host.interfaces().await?;
     let nic = nics.iter().find(|candidate| candidate.index == nic_index);
     let nic = nic.ok_or(NicError::BehindNat(host_ip))?;
-    let addresses = machine.addresses(nic_index).await?;
+    let addresses = host.addresses(nic_index).await?;
     let addresses: Vec<Ipv4Addr> = addresses.into_iter().map(|(address, _)| address).collect();
     let mac = nic::check_nic(nic, &addresses)?;
     if nic.mtu < node.mtu {
         let (device, mtu, announced) = (nic.name.clone(), nic.mtu, node.mtu);
         return Err(DirectPathError::MtuTooSmall { device, mtu, announced });
     }
-    let routes = nic::OnLinkRoutes::new(machine.on_link_routes().await?, nic.index);
+    let routes = nic::OnLinkRoutes::new(host.on_link_routes().await?, nic.index);
     let segment = find_segment(desired, host_ip, mac, node.mtu, |peer| routes.is_on_link(peer));
     if segment.peers.is_empty() || segment.blocks.is_empty() {
         return Err(DirectPathError::NoPeers);
@@ -141,7 +141,7 @@ async fn try_ensure(
     // Fail early if these rules were just rejected: creating the device in vain would trigger another reconciliation.
     host_rules.check_not_rejected(&rules)?;
     let (index, is_new) = ensure_veth(inner, &segment).await?;
-    sync_neighbours(&place.netlink, index, &segment).await?;
+    sync_neighbours(&router.netlink, index, &segment).await?;
     let is_intact = !is_new && host_rules.is_intact(&table, &inner.host_generation).await;
     host_rules.load(rules, &table, is_intact).await?;
     Ok(DirectDevice { index, is_new, segment })
@@ -150,19 +150,18 @@ async fn try_ensure(
 /// Returns the device's index, and whether it was just created. The pair is recreated if its host end is missing or the
 /// NIC's MAC address changed, because the kernel accepts only frames addressed to the device's own MAC address.
 async fn ensure_veth(inner: &RouterInner, segment: &LanSegment) -> io::Result<(u32, bool)> {
-    let RouterInner { router: place, host: machine, config, .. } = inner;
+    let RouterInner { router, host, config, .. } = inner;
     let find_router_end = |nics: Vec<NetworkInterface>| {
         nics.into_iter().find(|candidate| candidate.name == DIRECT_DEVICE)
     };
-    let existing = find_router_end(place.netlink.interfaces().await?);
-    let host_end = machine.link(&config.direct_device).await?;
+    let existing = find_router_end(router.netlink.interfaces().await?);
+    let host_end = host.link(&config.direct_device).await?;
     if let (Some(existing), Some(host_end)) = (&existing, &host_end)
         && existing.mac == Some(segment.nic_mac)
     {
-        for (netlink, index, mtu) in [
-            (&place.netlink, existing.index, existing.mtu),
-            (machine, host_end.index, host_end.mtu),
-        ] {
+        for (netlink, index, mtu) in
+            [(&router.netlink, existing.index, existing.mtu), (host, host_end.index, host_end.mtu)]
+        {
             if mtu != segment.mtu {
                 netlink.set_mtu(index, segment.mtu).await?;
             }
@@ -172,8 +171,8 @@ async fn ensure_veth(inner: &RouterInner, segment: &LanSegment) -> io::Result<(u
     }
     // A worker of an earlier release may have left a device of another kind.
     for (netlink, index) in [
-        (&place.netlink, existing.map(|existing| existing.index)),
-        (machine, host_end.map(|host_end| host_end.index)),
+        (&router.netlink, existing.map(|existing| existing.index)),
+        (host, host_end.map(|host_end| host_end.index)),
     ] {
         if let Some(index) = index {
             netlink.delete_link(index).await?;
@@ -185,18 +184,18 @@ async fn ensure_veth(inner: &RouterInner, segment: &LanSegment) -> io::Result<(u
         alias: "to other machines, for this node's tasks",
         peer_name: DIRECT_DEVICE,
         peer_mac: segment.nic_mac,
-        netns: place.netns.as_fd(),
+        netns: router.netns.as_fd(),
         mtu: segment.mtu,
     };
-    machine.add_routed_veth(pair).await?;
+    host.add_routed_veth(pair).await?;
     let (host_end, router_end) =
-        tokio::try_join!(machine.link(&config.direct_device), place.netlink.link(DIRECT_DEVICE))?;
+        tokio::try_join!(host.link(&config.direct_device), router.netlink.link(DIRECT_DEVICE))?;
     let (Some(host_end), Some(router_end)) = (host_end, router_end) else {
         return Err(io::ErrorKind::NotFound.into());
     };
-    machine.set_up(host_end.index).await?;
-    place.netlink.set_up(router_end.index).await?;
-    machine.wait_for_carrier(host_end.index).await?;
+    host.set_up(host_end.index).await?;
+    router.netlink.set_up(router_end.index).await?;
+    host.wait_for_carrier(host_end.index).await?;
     Ok((router_end.index, true))
 }
 

@@ -1,4 +1,5 @@
-//! Computes the elements of the router's nftables sets and maps, and the difference between two such states.
+//! Computes the elements of the router's nftables sets and maps, and the difference between two such states. [`SETS`]
+//! describes the purpose of each set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

@@ -1,8 +1,8 @@
 //! The encrypted tunnel: a WireGuard device whose peers are the nodes with addresses in encrypted networks.
 //!
-//! A peer may send only from its own addresses, so this port needs no guard rules, unlike the VXLAN port. Packets that
-//! a peer's router itself sends have the address that all routers share, and are dropped. So a datagram to a closed
-//! port gets no reply, not even an ICMP error.
+//! WireGuard lets a peer send only from the peer's own addresses, so this port needs no guard rules, unlike the VXLAN
+//! port. Packets that a peer's router generates have the source address that all routers share, so WireGuard drops
+//! them. A datagram to a closed port therefore gets no reply, not even an ICMP error.
 
 // Managers distribute the public keys: they cannot read recorded traffic, but could hand out false keys. A network's
 // default depends on the nodes' kernels, so encryption needs no setup and never slows a cluster unexpectedly.
@@ -53,7 +53,7 @@ pub async fn ensure_tunnel(
     state: &mut WireguardState,
 ) -> Result<Option<u32>, RouterError> {
     let is_needed = desired.networks.values().any(|network| network.encrypted);
-    let Some(EncryptionConfig { encrypter: by, key }) =
+    let Some(EncryptionConfig { encrypter: backend, key }) =
         config.encryption.as_ref().filter(|_| is_needed)
     else {
         let step = || at_step("removing the encrypted tunnel");
@@ -62,9 +62,9 @@ pub async fn ensure_tunnel(
         }
         return Ok(None);
     };
-    let (encrypter, name) = match by {
-        WireguardBackend::Kernel => (*by, WIREGUARD_DEVICE.to_owned()),
-        WireguardBackend::Userspace => (*by, config.wireguard_go_name.clone()),
+    let (encrypter, name) = match backend {
+        WireguardBackend::Kernel => (*backend, WIREGUARD_DEVICE.to_owned()),
+        WireguardBackend::Userspace => (*backend, config.wireguard_go_name.clone()),
     };
     let is_ipv6 = desired.local_node().is_some_and(|own| own.underlay.is_ipv6());
     let mtu = mtu.saturating_sub(WIREGUARD_OVERHEAD[usize::from(is_ipv6)]);

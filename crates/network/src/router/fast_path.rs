@@ -74,11 +74,11 @@ impl FastPathState {
         router: &RouterNetns,
         next: &FastPathPlan,
     ) -> Result<(), RouterError> {
-        let Self::Open { installed: known, .. } = self else { return self.clear(router).await };
-        if known.max_packet_len != next.max_packet_len {
+        let Self::Open { installed, .. } = self else { return self.clear(router).await };
+        if installed.max_packet_len != next.max_packet_len {
             return self.clear(router).await;
         }
-        let removed = known.difference(next);
+        let removed = installed.difference(next);
         if removed.is_empty_diff() {
             return Ok(());
         }
@@ -87,7 +87,7 @@ impl FastPathState {
             tracing::debug!(%error, "failed to remove fast path entries; rebuilding the fast path");
             return self.clear(router).await;
         }
-        *known = known.after_removal(&removed, next);
+        *installed = installed.after_removal(&removed, next);
         Ok(())
     }
 
@@ -127,7 +127,7 @@ impl FastPathState {
         self.prune(router, next).await?;
         // Taking the state leaves `Unknown`, so a failure below causes a full cleanup later.
         let installed = match std::mem::take(self) {
-            Self::Open { installed: known, .. } => known,
+            Self::Open { installed: plan, .. } => plan,
             Self::Unsupported => {
                 *self = Self::Unsupported;
                 return Ok(());

@@ -118,7 +118,8 @@ impl RouterInner {
         &self,
         state: &mut ReconcilerState,
     ) -> Result<UnconnectedTasks, RouterError> {
-        // The future is boxed because it is large: each maintenance loop would embed it, and their caller twice over.
+        // The future is boxed because it is large. Otherwise each maintenance loop would embed a copy, and the future
+        // that joins these loops would embed several.
         let result = Box::pin(self.try_reconcile(state)).await;
         if let Err(error) = &result {
             self.report_failure(state, error);
@@ -179,12 +180,11 @@ impl RouterInner {
         }
         state.udp_flows_synced = flushed.is_ok();
 
-        let BaseSetup { tunnel, local_addr: own_end, encrypted, uplink: out, .. } = base;
+        let BaseSetup { tunnel, local_addr, encrypted, uplink, .. } = base;
         let reachable = || self.probes.reachable().borrow().clone();
         let direct = base.direct.as_ref().map(|device| (device.index, reachable()));
         let veths = BTreeMap::new();
-        let mut devices =
-            RouterDevices { tunnel, local_addr: own_end, encrypted, uplink: out, direct, veths };
+        let mut devices = RouterDevices { tunnel, local_addr, encrypted, uplink, direct, veths };
         let veths =
             veth::remove_stale(router, desired).await.map_err(at_step("removing stale veths"))?;
         state.configured.retain(|id, _| desired.tasks.contains_key(id));
@@ -241,8 +241,8 @@ impl RouterInner {
         let is_guarded = state.guard_rules.is_intact(&guard, &self.host_generation).await;
         let rules = tunnel_guard::rules(&guard, config.tunnel_port, desired);
         if let Err(error) = state.guard_rules.load(rules, &guard, is_guarded).await {
-            // The tunnel goes down only after a failed load: that deletes its routes, so connections are refused
-            // instead of delayed.
+            // Bring the tunnel down only after the load has failed. Doing so deletes the tunnel's routes, so
+            // connections are then refused instead of delayed.
             if tunnel.is_up && !is_guarded {
                 router
                     .netlink

@@ -92,6 +92,9 @@ add rule {ip} {NFT_TABLE} cl_allowed meta mark set {ALLOWED_MARK}
     families.map(family_rules).collect()
 }
 
+/// Returns the table of one IP family. `cl_services` translates virtual IPs, and `cl_pass` validates the source of each
+/// packet. Packets of local tasks continue in `cl_own`, and then in `cl_asked` if they are for the router itself.
+/// Packets of other nodes continue in `cl_known`. `cl_segments` clamps the TCP MSS, and `cl_sources` applies SNAT.
 fn family_table(family: IpFamily) -> String {
     let (ip, gateway) = (family.nft_keyword(), family.ip(GATEWAY));
     let (address_type, icmp) = match family {

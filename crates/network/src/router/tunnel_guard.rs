@@ -1,8 +1,9 @@
 //! The host's firewall rules that guard the VXLAN port: only the tunnels of cluster members may send to it.
 //!
-//! The source address of an inner packet is not authenticated, so packets from other hosts must never be accepted.
-//! Peers trust this host, so its processes and containers must not send to their port either. Only the kernel may, and
-//! its packets have no socket owner. If these rules cannot be restored, the tunnel is brought down.
+//! The source address of an inner packet is not authenticated, so packets from hosts outside the cluster must never be
+//! accepted. Peers trust all packets from this host, so local processes and containers must not send to a peer's VXLAN
+//! port either. Only the kernel may send there, and its packets are recognized by having no socket owner. If these
+//! rules cannot be restored, the tunnel is brought down.
 
 use std::net::IpAddr;
 

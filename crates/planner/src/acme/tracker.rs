@@ -64,7 +64,8 @@ pub struct AcmeJobTracker {
 struct HostHistory {
     dns_checked_ms: Option<u64>,
     points_to_cluster: bool,
-    /// The subject of the last renewal query, and the time at which the next query is due.
+    /// The subject of the last renewal query (see [`AcmeJobOutcome::RenewalQueried`]), and the time at which the next
+    /// query is due. For a failed contact update, the subject is the digest of the ACME settings.
     renewal_query: (u64, u64),
     /// The last back-off. It is reset when an exchange with the CA runs to its end.
     backoff_ms: u64,
@@ -91,10 +92,10 @@ impl AcmeJobTracker {
         match outcome {
             AcmeJobOutcome::Done => {}
             AcmeJobOutcome::DnsChecked { .. } => history.dns_checked_ms = Some(now_ms),
-            AcmeJobOutcome::RenewalQueried { subject: about, retry_after_ms: again_in_ms } => {
-                let wait_ms = again_in_ms.unwrap_or(RENEWAL_QUERY_INTERVAL_MS);
+            AcmeJobOutcome::RenewalQueried { subject, retry_after_ms } => {
+                let wait_ms = retry_after_ms.unwrap_or(RENEWAL_QUERY_INTERVAL_MS);
                 history.renewal_query =
-                    (about, now_ms + wait_ms.clamp(MINUTE_MS, RENEWAL_QUERY_INTERVAL_MS));
+                    (subject, now_ms + wait_ms.clamp(MINUTE_MS, RENEWAL_QUERY_INTERVAL_MS));
             }
             AcmeJobOutcome::CaFailed if job == AcmeJob::UpdateContact => {
                 history.renewal_query = (settings_digest, now_ms + HOUR_MS);

@@ -13,6 +13,7 @@ pub(super) struct AlertFinding {
     pub details_command: String,
     /// Duration for which the finding must be present with the same fingerprint before it opens an alert.
     pub min_duration_ms: u64,
+    /// An arbitrary value that identifies this occurrence of the condition. A change restarts the timer.
     pub fingerprint: u64,
     /// The condition is a normal, temporary result of a user's change. For example, a service that is starting has no
     /// ready task.
@@ -50,11 +51,11 @@ impl AlertFinding {
 
     /// Creates a finding about a service. The service's name is prepended to `text`.
     pub fn for_service(kind: AlertKind, service: &Service, text: &str) -> Self {
-        Self::of_service_verbatim(kind, service, &format!("{} {text}", service.spec.name))
+        Self::for_service_verbatim(kind, service, &format!("{} {text}", service.spec.name))
     }
 
     /// Like [`Self::for_service`], for a text that already begins with the service's name.
-    pub fn of_service_verbatim(kind: AlertKind, service: &Service, text: &str) -> Self {
+    pub fn for_service_verbatim(kind: AlertKind, service: &Service, text: &str) -> Self {
         let name = &service.spec.name;
         let details_command = format!("clusterctl explain {name}");
         Self { services: vec![name.clone()], ..Self::new(kind, name, text, details_command) }

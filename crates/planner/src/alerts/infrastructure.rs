@@ -1,4 +1,5 @@
-//! Alert conditions that do not belong to a service: nodes that are down, storms, and alert targets that fail.
+//! Alert conditions that do not belong to a service: nodes that are down, storms (outages of many nodes at once), and
+//! alert targets that fail.
 
 use std::collections::BTreeMap;
 

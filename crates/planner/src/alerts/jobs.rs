@@ -1,7 +1,7 @@
 //! Alert conditions of a job: its run failed, its attempts keep failing, or it waits for a node.
 //!
-//! All launches of a schedule share one alert, so a job that fails every minute has a single open alert until a launch
-//! succeeds.
+//! A *launch* is one run of a scheduled job. All launches of a schedule share one alert, so a job that fails every
+//! minute has a single open alert until a launch succeeds.
 
 use cluster_model::alerts::AlertKind;
 use cluster_model::event::EventDetail;
@@ -62,7 +62,7 @@ fn check_removed_launch(eval: AlertEvaluation<'_>, service: &Service) -> Option<
     let Some(last) = last else {
         // The launch's event expires after a day, so the open alert is continued.
         let open = eval.open_alert(AlertKind::JobFailed, name)?;
-        return Some(AlertFinding::of_service_verbatim(AlertKind::JobFailed, service, &open.text));
+        return Some(AlertFinding::for_service_verbatim(AlertKind::JobFailed, service, &open.text));
     };
     let has_failed = last.happened != EventDetail::JobEnded { outcome: JobOutcome::Succeeded };
     let text = format!("failed: its launch {} is not kept", last.name);

@@ -1,4 +1,5 @@
-//! Scheduled jobs that do not succeed although no task fails: launches are skipped, replaced or pile up.
+//! Detects scheduled jobs that do not succeed although no task fails, because their launches are skipped, replaced or
+//! pile up. A *launch* is the child service that runs the job for one scheduled time.
 
 use cluster_model::alerts::AlertKind;
 use cluster_model::event::{EVENT_RETENTION_MS, Event, EventDetail};
@@ -72,7 +73,7 @@ impl LaunchTracker {
             .and_then(|first| state.tasks_of_service(first.id).max_by_key(|task| task.version));
         Some(AlertFinding {
             task: task.map(|newest_task| newest_task.id),
-            ..AlertFinding::of_service_verbatim(AlertKind::JobFailed, job, text)
+            ..AlertFinding::for_service_verbatim(AlertKind::JobFailed, job, text)
         })
     }
 }

@@ -1,5 +1,8 @@
 //! Decides which target receives which notification: applies filters, groups dependent alerts under their cause, and
 //! sends reminders.
+//!
+//! In a stored alert, `told` is the set of targets that have been notified, and `told_ms` is the time of the first
+//! notification or the last reminder. A target's `pace` is the state of its rate limiter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

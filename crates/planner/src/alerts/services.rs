@@ -225,6 +225,7 @@ pub(super) fn is_serving(state: &State, task: &Task) -> bool {
 }
 
 /// Returns whether the task failed while it was supposed to run, as opposed to being stopped or lost with its node.
+/// That includes a failed task that the planner has since shut down, for example to restart it.
 pub(super) fn has_failed(task: &Task) -> bool {
     let was_handled = matches!(
         task.reason,

@@ -1,4 +1,7 @@
 //! Decides when backups and repository checks run, and on which node.
+//!
+//! A *part* is one node-local instance of a volume, its *home* is the node that stores it, and its *second copy* is a
+//! replica on another node. A *ticket* is the id of one operation.
 
 use cluster_model::volume::backups::{BackupOperation, BackupRun};
 use cluster_model::volume::change::{PartAt, PartChange};
@@ -27,9 +30,9 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
     let Some(work) = due_work(plan, volume, part) else { return };
     let Ok(mut run) = prepare_run(&state, part_ref, work, 0, plan.now.ms) else { return };
     let Ok(members) = backup_sets::set_members(&state, group, part_ref, work) else { return };
-    // A scheduled backup reads from the second copy, to spare the home's disk. A manual backup runs on the home,
-    // because its user wants the latest writes too. So does a set, because the second copies of its members may be from
-    // different points in time.
+    // A scheduled backup reads from the second copy, to keep the load off the home's disk. A manual backup runs on the
+    // home, because its user wants the latest writes too. A backup set also runs on the home, because the second copies
+    // of its parts may be from different points in time.
     let second = part.second.as_ref().filter(|second| second.state == CopyState::Current);
     if let Some(node) = second.and_then(|second| capable_node(&state, second.node))
         && run.task.is_none()
@@ -116,7 +119,7 @@ pub fn prepare_run(
     Ok(BackupRun { task: Some(task.id), ..run(part.home) })
 }
 
-/// A snapshot makes `--backup-stop` unnecessary.
+/// Returns whether a backup must stop the part's tasks. On btrfs, a snapshot makes `--backup-stop` unnecessary.
 pub(super) fn stops_tasks(volume: &Volume, part: &Part) -> bool {
     volume.spec.protection.backup_stop && !part.is_btrfs()
 }

@@ -1,5 +1,6 @@
-//! Groups of parts that belong together because one task uses them. The parts of a group share a home, their second
-//! copies share a node, and they are taken over together.
+//! Groups of parts (node-local instances of volumes) that belong together because one task uses them. The parts of a
+//! group are stored on the same node (their *home*), their replicas (*second copies*) share another node, and they fail
+//! over together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -76,8 +77,8 @@ fn find_root(parents: &[usize], mut index: usize) -> usize {
 }
 
 impl PartGroup {
-    /// Returns whether some service lets its tasks keep running on an unreachable node, so that nothing stops them
-    /// there.
+    /// Returns whether one of the group's services has the disconnect policy `wait`. Its tasks keep running on an
+    /// unreachable home, so the data there may still change.
     pub fn waits_for_home(&self, state: &State) -> bool {
         let services = self.tasks.iter().filter_map(|id| state.service(state.task(*id)?.service));
         services.into_iter().any(|service| service.spec.disconnect == DisconnectPolicy::Wait)
@@ -90,9 +91,11 @@ impl PartGroup {
         unbound
     }
 
-    /// Returns whether the group's tasks could run on the node now.
+    /// Returns whether the group's tasks could run on the node now. `unbound` is the result of
+    /// [`Self::state_without_data`].
     pub(crate) fn fits(&self, unbound: &State, node: &Node) -> bool {
-        // A missing network owner is no obstacle, because that service follows the data too.
+        // A task may share the network namespace of another service. That service's absence from the node is no
+        // obstacle, because it follows the data too.
         let is_acceptable = |obstacle: Option<PlacementObstacle>| {
             obstacle.is_none_or(|obstacle| obstacle == PlacementObstacle::NoNetworkOwner)
         };

@@ -1,5 +1,9 @@
 //! Advances restores that wait for a node or for their next attempt, and removes data that was set aside when it
 //! expires.
+//!
+//! A *part* is one node-local instance of a volume, and its *home* is the node that stores it. Data that a restore or
+//! takeover replaces is *set aside*: it is kept for a while instead of being deleted. A *ticket* is the id of one
+//! operation.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Selects the snapshots that a rollback with data restores.
+//! Selects the snapshots that `service rollback --with-data` restores, one for each part (node-local instance of a
+//! volume).
 
 use std::collections::BTreeSet;
 

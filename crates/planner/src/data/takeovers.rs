@@ -1,5 +1,8 @@
-//! Failover to second copies. They take over when the home is down, there is no storm, they are current, and the
-//! containers on the home are certain to have stopped.
+//! Takeovers: failover of a part (a node-local instance of a volume) from its node, the *home*, to its replica, the
+//! *second copy*.
+//!
+//! Second copies take over when the home is down, there is no storm (an outage of many nodes at once), the copies are
+//! current, and the containers on the home are certain to have stopped.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -70,8 +73,8 @@ Err(format!(
     checked.collect()
 }
 
-/// Finds the parts whose second copy can never take over, and lists for each the other parts of its tasks whose volumes
-/// have no second copy configured.
+/// Finds the parts whose second copy can never take over, because their tasks also use parts without a second copy
+/// configured. Maps each such part to the names of these unreplicated parts.
 pub fn unreplicated_companions(state: &State) -> BTreeMap<(String, PartName), Vec<String>> {
     let mut companions = BTreeMap::new();
     if !state.has_had_protection() {

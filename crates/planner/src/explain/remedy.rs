@@ -1,4 +1,5 @@
-//! Suggests remedies that would let a pending task be scheduled.
+//! Suggests remedies that would let a pending task be scheduled. A *home* is a node that stores volume data that the
+//! task needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 

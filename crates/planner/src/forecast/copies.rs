@@ -1,4 +1,5 @@
-//! Forecasts which second copies would leave their nodes.
+//! Forecasts which second copies would leave their nodes. A *second copy* is the replica of a *part*, which is one
+//! node-local instance of a volume.
 
 use cluster_model::volume::change::PartAt;
 use cluster_model::{NodeAvailability, NodeId, State};

@@ -13,8 +13,9 @@ pub(crate) fn waits_until(state: &State, task: &Task, now_ms: u64) -> Option<u64
     if_upcoming(now_ms, at_ms, backoff::max_delay_ms(&spec.restart))
 }
 
-/// Whether the scheduler must not assign the task yet. Its predecessor failed before it started, and a worker prepares an
-/// assigned task at once, so it would fail again without any back-off.
+/// Returns whether the scheduler must not assign the task yet. That is the case during the restart delay if the
+/// previous task failed before it started: a worker prepares an assigned task at once, so the failure would repeat
+/// without back-off.
 pub(crate) fn holds_back(state: &State, task: &Task, now_ms: u64) -> bool {
     task.desired == DesiredState::Ready
         && task.reason == TaskReason::Restart

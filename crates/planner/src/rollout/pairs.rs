@@ -1,11 +1,12 @@
 //! Handles slots that have an old task and its replacement: decides when the old task stops, and when the replacement
-//! is withdrawn.
+//! is *withdrawn*, which means that it is stopped and the old task stays.
 //!
 //! With stop-first, the replacement is only prepared while the old task runs. Its image is pulled and its container
 //! created before the old task stops, so a revision that cannot be prepared causes no downtime.
 //!
 //! If the old task must leave its node, the replacement is withdrawn or takes over, and `drain` starts a replacement
-//! with the old revision. For such a pair, this stage only decides its end, when the move is no longer needed.
+//! with the old revision. This stage intervenes in such a pair of equal revisions only to withdraw a replacement that
+//! is no longer needed, or to complete a move that another service requested.
 
 use cluster_model::task::RescheduleCause;
 use cluster_model::{DesiredState, Task, TaskReason};

@@ -35,7 +35,8 @@ pub(crate) struct SlotProgress<'a> {
     /// The up-to-date task is serving on a node that is not down.
     pub healthy: bool,
     pub failure: Option<SlotFailure<'a>>,
-    /// The slot's task has the revision of a gated update, of which no task in any slot has become ready yet.
+    /// The slot's task has the revision of an update that stops on failures, and no task of that revision has become
+    /// ready in any slot yet.
     is_unproven: bool,
 }
 
@@ -144,8 +145,9 @@ impl<'a> SlotProgress<'a> {
     /// Returns whether the slot is down for a reason other than the rollout or its revision: it never had a node, or it
     /// ran the right revision until its node was lost and no other node accepts it.
     ///
-    /// Until a task of the revision has passed its gate, only a slot that the scheduler has failed to place is exempt.
-    /// Otherwise the rollout would complete, or stop the next old task, without any evidence that the revision works.
+    /// Until a task of the revision has become ready, the result is true only for a slot that the scheduler has failed
+    /// to place. Otherwise the rollout would complete, or stop the next old task, without any evidence that the
+    /// revision works.
     pub fn waits_for_capacity(&self) -> bool {
         let ran = |task: &Task| task.status.started_at_ms > 0;
         self.up_to_date.is_some_and(|up_to_date| {

@@ -1,6 +1,6 @@
-//! Moves a network owner to the data of a task that depends on it. If a task uses the network of another service's
-//! container, and its data is on a node where that service does not run, that service moves there, unless another task
-//! uses its network on its current node.
+//! Moves a *network owner*, a service whose network namespace another task uses, to that task's *home*, the node that
+//! stores the task's data. The owner moves if it does not run on the home yet, unless another task uses its network on
+//! its current node.
 //!
 //! The replacement starts while the old task keeps running (`rollout::pairs`). The move is attempted only once.
 

@@ -57,7 +57,8 @@ fn pending_reason(obstacle: PlacementObstacle) -> PendingReason {
     }
 }
 
-/// Returns a hint on how to recover a part whose home is down or removed.
+/// Returns a hint on how to recover a part (a node-local instance of a volume) whose node, its home, is down or
+/// removed.
 fn recovery_hint(state: &State, part: &Part) -> Option<&'static str> {
     Some(match &part.second {
         _ if !state.is_home_down(part) => return None,

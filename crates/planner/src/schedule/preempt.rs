@@ -308,10 +308,10 @@ impl VictimSearch<'_, '_> {
         let gone = |task: &Task| {
             fit::is_stopping(task) || chosen.iter().any(|i| self.preemptible[*i].task.id == task.id)
         };
-        let supposed = NodeProjection { is_gone: &gone, incoming: &self.candidate.claims };
+        let projection = NodeProjection { is_gone: &gone, incoming: &self.candidate.claims };
         fit::resource_obstacle(self.candidate.capacity, used, self.request.spec.reservations)
             .is_none()
-            && fit::extra_obstacle(self.state, node, self.request, supposed).is_none()
+            && fit::extra_obstacle(self.state, node, self.request, projection).is_none()
     }
 
     /// Returns how much of the requested resources a victim would free, as a sum of millionths.

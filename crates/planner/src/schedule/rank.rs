@@ -25,7 +25,10 @@ const PPM: u128 = 1_000_000;
 pub(crate) struct NodeScore {
     /// The negated sum of the weights of the affinities that the node satisfies.
     pub affinity: i32,
+    /// The strategy's first criterion: the node's tasks of the service (spread), or its inverted utilization
+    /// (bin-pack).
     pub primary: u32,
+    /// The strategy's second criterion: the node's total number of tasks, inverted for bin-pack.
     pub secondary: u32,
     index: u32,
 }
@@ -75,12 +78,11 @@ impl<'a> NodeRanking<'a> {
     ) -> Self {
         let spec = group.spec;
         let mut service_tasks = vec![0u32; nodes.len()];
-        let ServiceHistory { failing, has_history: history } =
-            scan_siblings(state, group, now_ms, |node| {
-                if let Some(index) = node_index(nodes, node) {
-                    service_tasks[index] += 1;
-                }
-            });
+        let ServiceHistory { failing, has_history } = scan_siblings(state, group, now_ms, |node| {
+            if let Some(index) = node_index(nodes, node) {
+                service_tasks[index] += 1;
+            }
+        });
         let (affinity_scores, self_affinity) = score_affinities(state, group.service, spec, nodes);
         let mut ranking = Self {
             spec,
@@ -91,7 +93,7 @@ impl<'a> NodeRanking<'a> {
             tree: SpreadTree::flat([].into()),
             dropped: Vec::new(),
             failing,
-            has_history: history,
+            has_history,
         };
         let Placement { constraints, spread_over: levels, .. } = &spec.placement;
         let mut meets = classes.match_constraints(constraints, nodes);

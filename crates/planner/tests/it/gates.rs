@@ -1,4 +1,5 @@
-//! Tests of rollout gates: the checks and ports that they require, and rollouts of tasks that are slow to become ready.
+//! Tests of rollout gates, which require a new task to pass the health checks and open the ports that worked in the
+//! previous revision, and of rollouts of tasks that are slow to become ready.
 
 use cluster_model::command::ServiceChange;
 use cluster_model::command::ServiceWrite;

@@ -1,4 +1,5 @@
-//! Tests of manager membership: which changes keep the quorum, and which spare replaces a dead voter.
+//! Tests of manager membership: which changes keep the quorum, and which spare (non-voting manager) replaces a dead
+//! voter.
 
 use cluster_model::NodeId;
 use cluster_planner::managers::{

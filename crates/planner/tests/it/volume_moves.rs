@@ -1,4 +1,5 @@
-//! Tests of choosing a destination for volume data: the tasks that use the data must be able to run there.
+//! Tests of choosing a new home (the node that stores a volume's data): the tasks that use the data must be able to run
+//! there.
 
 use cluster_model::spec::{Mount, MountKind};
 use cluster_model::volume::PartName;

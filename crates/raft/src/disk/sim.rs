@@ -236,8 +236,8 @@ impl DiskFile for SimFile {
             }
         }
         let mut content = self.content.lock().unwrap();
-        let FileContent { current: now, durable, pending } = &mut *content;
-        durable.resize(now.len(), 0);
+        let FileContent { current, durable, pending } = &mut *content;
+        durable.resize(current.len(), 0);
         for (offset, data) in pending.drain(..) {
             write_into(durable, offset, &data);
         }
@@ -300,10 +300,10 @@ impl Disk for SimDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut inner = self.0.lock().unwrap();
-        let SimDiskInner { files: names, durable_files: durable_names, .. } = &mut *inner;
-        durable_names.retain(|path, _| path.parent() != Some(dir));
-        let in_dir = names.iter().filter(|(path, _)| path.parent() == Some(dir));
-        durable_names.extend(in_dir.map(|(path, content)| (path.clone(), content.clone())));
+        let SimDiskInner { files, durable_files, .. } = &mut *inner;
+        durable_files.retain(|path, _| path.parent() != Some(dir));
+        let in_dir = files.iter().filter(|(path, _)| path.parent() == Some(dir));
+        durable_files.extend(in_dir.map(|(path, content)| (path.clone(), content.clone())));
         Ok(())
     }
 }

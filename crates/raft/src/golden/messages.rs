@@ -187,10 +187,10 @@ fn manager_messages_match_golden_bytes() {
         raft_messages().into_iter().chain(apply_responses()).collect();
     let current: Vec<_> = messages.iter().map(|m| (m.name.clone(), m.bytes.clone())).collect();
     let golden = load_golden("messages.hex", &current);
-    for GoldenMessage { name, bytes, debug, round_trip: again } in &messages {
+    for GoldenMessage { name, bytes, debug, round_trip } in &messages {
         let old = &golden[name];
         let rule = "managers of two releases work side by side in an upgrade";
-        let (written, read) = again(old).unwrap_or_else(|error| {
+        let (written, read) = round_trip(old).unwrap_or_else(|error| {
             panic!("{rule}: `{name}` of the release before cannot be read: {error}")
         });
         assert_eq!(&read, debug, "{rule}: `{name}` of the release before reads as something else");

@@ -90,7 +90,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
         ("set-worker-token", Command::SetWorkerToken(Secret::new("worker-two".into()))),
         ("set-manager-token", Command::SetManagerToken(Secret::new("manager-two".into()))),
         ("record-status", Command::RecordStatus { reports: reports() }),
-        ("update-upkeep", Command::UpdateUpkeep { version: 1, upkeep: upkeep() }),
+        ("update-upkeep", Command::UpdateUpkeep { version: 1, upkeep: maintenance_settings() }),
         ("set-lease", Command::SetLease { version: 1, lease_ms: 12_000 }),
         ("recover", Command::Recover { version: 1, id: NodeId(3), manager: manager("m3") }),
     ]
@@ -230,7 +230,7 @@ fn manager(name: &str) -> ManagerMember {
     ManagerMember { name: name.into(), address: "10.0.0.1:7100".into(), joined_at_ms: AT_MS }
 }
 
-fn upkeep() -> MaintenanceSettings {
+fn maintenance_settings() -> MaintenanceSettings {
     MaintenanceSettings {
         replace_dead_after_ms: 300_000,
         snapshot_every_ms: 21_600_000,
@@ -252,7 +252,7 @@ fn cluster() -> Cluster {
         lease_ms: 3000,
         managers: [(NodeId(1), manager("m1"))].into(),
         strategy: Default::default(),
-        upkeep: upkeep(),
+        upkeep: maintenance_settings(),
     }
 }
 

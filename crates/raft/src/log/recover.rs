@@ -128,18 +128,18 @@ fn recover_tail(
             make_durable(files, &segment, end)?;
             Ok(Some(ActiveSegment::new(segment, end as u64)))
         }
-        ScanEnd::Torn { end, dirty_end: dirty } => {
-            tracing::info!(path = %segment.path.display(), offset = end, bytes = dirty - end,
+        ScanEnd::Torn { end, dirty_end } => {
+            tracing::info!(path = %segment.path.display(), offset = end, bytes = dirty_end - end,
                 "truncated a torn write at the end of the log");
-            let zeros = vec![0; dirty - end];
+            let zeros = vec![0; dirty_end - end];
             let result =
                 segment.file.write_at(&zeros, end as u64).and_then(|()| segment.file.sync());
             result.map_err(StorageError::io("truncate the torn tail of", &segment.path))?;
             make_durable(files, &segment, end)?;
             Ok(Some(ActiveSegment::new(segment, end as u64)))
         }
-        ScanEnd::Corrupted { offset: at, detail: what } => {
-            Err(StorageError::corrupted(&segment.path, at as u64, what))
+        ScanEnd::Corrupted { offset, detail } => {
+            Err(StorageError::corrupted(&segment.path, offset as u64, detail))
         }
     }
 }

@@ -187,8 +187,8 @@ impl Segment {
             cipher.as_deref(),
             |offset, record| on_record(offset as u64, record),
         );
-        if let ScanEnd::Corrupted { offset: at, detail: what } = scan_end {
-            return Err(StorageError::corrupted(&path, at as u64, what));
+        if let ScanEnd::Corrupted { offset, detail } = scan_end {
+            return Err(StorageError::corrupted(&path, offset as u64, detail));
         }
         Ok((Self { number, path, file, capacity, cipher }, checkpoint, scan_end))
     }

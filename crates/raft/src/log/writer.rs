@@ -178,7 +178,7 @@ impl LogWriter {
                     if failed.is_some() {
                         Ok(())
                     } else {
-                        self.put_synced(&record, MAX_CONTROL_RECORD_SIZE).map(drop)
+                        self.put_and_request_sync(&record, MAX_CONTROL_RECORD_SIZE).map(drop)
                     }
                 }
                 WriteOp::Committed(position) if failed.is_none() => {
@@ -215,7 +215,7 @@ impl LogWriter {
         }
         for (serial, entry) in entries {
             let (index, size) = (entry.position.index, entry_size(entry.payload.len()));
-            let offset = self.put_synced(&LogRecord::Entry(entry), size)?;
+            let offset = self.put_and_request_sync(&LogRecord::Entry(entry), size)?;
             self.batch_entries.push((index, serial, self.active.segment.number, offset));
         }
         Ok(())
@@ -250,7 +250,11 @@ impl LogWriter {
 
     /// Like `put`, but also marks the batch as needing a sync. The flag is set last, because a segment rotation in
     /// `put` syncs only the old segment and clears the flag.
-    fn put_synced(&mut self, record: &LogRecord, size: usize) -> Result<u64, StorageError> {
+    fn put_and_request_sync(
+        &mut self,
+        record: &LogRecord,
+        size: usize,
+    ) -> Result<u64, StorageError> {
         let offset = self.put(record, size)?;
         self.must_sync = true;
         Ok(offset)

@@ -28,20 +28,17 @@ pub(super) fn reader(
     BlockReader::new(FileReader { snapshot, offset }, offset, boxed_cipher(cipher))
 }
 
-pub(super) fn to_storage_error(
-    snapshot: &SnapshotFile,
-    to_storage_error: blocks::BlockError,
-) -> StorageError {
+pub(super) fn to_storage_error(snapshot: &SnapshotFile, error: blocks::BlockError) -> StorageError {
     let SnapshotFile { path, len, .. } = snapshot;
-    match to_storage_error {
+    match error {
         blocks::BlockError::Io(source) => StorageError::io("read", path)(source),
         blocks::BlockError::Truncated { offset } => StorageError::Truncated {
             path: path.clone(),
             len: *len,
             expected: offset + BLOCK_HEADER_BYTES as u64,
         },
-        blocks::BlockError::Corrupt { offset, reason: what } => {
-            StorageError::corrupted(path, offset, what)
+        blocks::BlockError::Corrupt { offset, reason } => {
+            StorageError::corrupted(path, offset, reason)
         }
     }
 }

@@ -81,8 +81,8 @@ fn received_snapshot_is_verified_before_use() {
     store.adopt(&meta_at(2, 900), file).unwrap();
     assert!(store.current().is_some());
 
-    let last = bytes.len() / 2;
-    bytes[last] ^= 1;
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
     let disk = SimDisk::default();
     let store = open(&disk).unwrap();
     let mut incoming = store.receive().unwrap();
@@ -122,6 +122,7 @@ fn unadopted_files_are_deleted() {
     assert!(disk.paths().is_empty(), "an unfinished snapshot was left behind");
 }
 
+/// Tests of encrypted snapshots.
 mod sealed {
     use super::*;
     use crate::cipher::{DataKey, Keyring};

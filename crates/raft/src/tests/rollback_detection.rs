@@ -37,7 +37,7 @@ async fn rolled_back_manager_does_not_participate() {
     let restored = roll_back_a_follower(&mut group).await;
     group.managers[restored].start().await;
     let node = group.managers[restored].node();
-    let reason = tokio::time::timeout(hang_timeout(), node.went_back()).await;
+    let reason = tokio::time::timeout(hang_timeout(), node.wait_for_rollback()).await;
     let reason = reason.expect("the rollback is detected");
     assert!(reason.contains("went back in time"), "{reason}");
 
@@ -72,7 +72,9 @@ async fn rollback_is_detected_after_full_restart() {
         group.managers[index].start().await;
     }
     let node = group.managers[restored].node();
-    tokio::time::timeout(hang_timeout(), node.went_back()).await.expect("the rollback is detected");
+    tokio::time::timeout(hang_timeout(), node.wait_for_rollback())
+        .await
+        .expect("the rollback is detected");
     let leader = group.leader().await;
     let view = group.managers[leader].node().read_index().await.unwrap();
     assert_eq!(view.state.node_count(), 101, "no acknowledged write is lost");
@@ -99,7 +101,7 @@ async fn manager_with_lost_log_does_not_vote() {
 
     group.managers[leader].start().await;
     let node = group.managers[lost].node();
-    let reason = tokio::time::timeout(hang_timeout(), node.went_back()).await;
+    let reason = tokio::time::timeout(hang_timeout(), node.wait_for_rollback()).await;
     let reason = reason.expect("the lost log is detected");
     assert!(reason.contains("went back in time"), "{reason}");
     group.leader().await;

@@ -31,7 +31,8 @@ async fn snapshot_failure_on_full_disk_is_retried() {
         .await
         .expect("all managers report the failed snapshot");
     assert!(reasons.iter().all(|reason| reason.contains("No space left")), "{reasons:?}");
-    // A failed write of the small file `heard` leaves an empty file, which the next write replaces.
+    // Ignore `heard.tmp`, the temporary file for the peers' log positions. A failed write leaves it behind empty, and
+    // the next write replaces it.
     let has_tmp_file = |disk: &SimDisk| {
         disk.paths().iter().any(|path| {
             path.extension().is_some_and(|kind| kind == "tmp") && !path.ends_with("heard.tmp")

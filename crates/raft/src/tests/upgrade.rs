@@ -90,7 +90,7 @@ async fn newer_command_needs_support_from_every_manager() {
         restart(&mut group, index, NEW).await;
     }
     let before = group.managers[0].node().propose(write_command(100)).await.unwrap();
-    // The leader may still name a restarted manager, until that manager has answered it.
+    // The error may name a manager that was just upgraded, until that manager reports its new version to the leader.
     let (address, deadline) =
         (group.managers[2].address.to_string(), Instant::now() + hang_timeout());
     loop {

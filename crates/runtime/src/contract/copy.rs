@@ -14,8 +14,8 @@ case_list! {
     |caps| caps.exec && caps.real_processes => [files_are_copied_in_and_out, copy_cannot_escape_the_container],
 }
 
-fn copy(copy: CopyFiles) -> ExecSpec {
-    ExecSpec { stdin: true, copy: Some(copy), ..ExecSpec::default() }
+fn copy(operation: CopyFiles) -> ExecSpec {
+    ExecSpec { stdin: true, copy: Some(operation), ..ExecSpec::default() }
 }
 
 /// Runs a copy operation with the given stdin, and returns its exit code, stdout and stderr.

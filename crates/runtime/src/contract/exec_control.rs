@@ -1,4 +1,5 @@
-//! Contract cases for exec signals, terminals, zombie reaping, attached commands and toolboxes.
+//! Contract cases for exec signals, terminals, zombie reaping, attached commands and toolboxes. A *toolbox* is a debug
+//! container that joins the namespaces of the container whose PID is in `options.beside`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! Contract cases for leases and freezes. Their deadlines must be enforced even if the worker or the shim is dead.
+//!
+//! A *guard* is the shim's child process that enforces such a deadline. A *toolbox* is a debug container that joins the
+//! namespaces of the container whose PID is in `options.beside`.
 
 use std::fs;
 use std::path::PathBuf;

@@ -22,8 +22,8 @@ case_list! {
     ],
 }
 
-fn strings(strings: &[&str]) -> Vec<String> {
-    strings.iter().map(|text| (*text).to_owned()).collect()
+fn strings(texts: &[&str]) -> Vec<String> {
+    texts.iter().map(|text| (*text).to_owned()).collect()
 }
 
 fn spec_with(

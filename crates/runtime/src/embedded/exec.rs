@@ -36,6 +36,7 @@ const MAX_PENDING_SIGNALS: usize = 16;
 pub async fn start_exec(entry: &ContainerEntry, exec: ExecSpec) -> Result<ExecSession> {
     let id = entry.spec.id.clone();
     let refused = |reason: String| RuntimeError::Refused { id: id.clone(), action: "exec", reason };
+    // An `attended` container waits for an exec without arguments, which starts its command.
     let is_attach = exec.args.is_empty() && entry.spec.options.attended;
     let has_command = exec.args.first().is_some_and(|program| !program.is_empty());
     if exec.copy.is_none() && !is_attach && !has_command {
@@ -116,6 +117,7 @@ fn build_request(exec: ExecSpec, console: Option<&ConsoleSocket>) -> ShimRequest
         env: exec.env,
         workdir: exec.workdir,
         user: exec.user,
+        // The protocol's `whole` means "kill all descendants", and `kept` means "run below a reaper process".
         whole: exec.kill_descendants,
         kept: exec.kill_descendants && exec.reap_descendants,
     };

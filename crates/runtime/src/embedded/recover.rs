@@ -61,7 +61,8 @@ pub async fn recover_container(inner: &Arc<EmbeddedInner>, id: &ContainerId) -> 
     }
     let dir = inner.container_dir(id);
     let (read_inner, read_id) = (inner.clone(), id.clone());
-    let Some(spec) = run_blocking("recover", move || read_spec(&read_inner, &read_id)).await?
+    let Some(spec) =
+        run_blocking("recover", move || read_spec_or_discard(&read_inner, &read_id)).await?
     else {
         return Ok(());
     };
@@ -106,7 +107,7 @@ enum ProbeOutcome {
 }
 
 /// Reads a container's spec. If there is no readable spec, kills the container's processes and removes its directory.
-fn read_spec(inner: &EmbeddedInner, id: &ContainerId) -> Result<Option<ContainerSpec>> {
+fn read_spec_or_discard(inner: &EmbeddedInner, id: &ContainerId) -> Result<Option<ContainerSpec>> {
     let dir = inner.container_dir(id);
     match read_json::<ContainerSpec>(&dir.spec()) {
         Ok(Some(spec)) if spec.id == *id => return Ok(Some(spec)),

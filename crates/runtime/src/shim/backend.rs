@@ -96,6 +96,7 @@ impl ContainerHandle {
                 let (confinement, devices) = self.prepare(root, &stdio)?;
                 let pid = youki::create(&self.dir, &self.runtime_id, stdio, confinement, console)?;
                 self.attach_device_filter(&devices).context("limit the container's devices")?;
+                // `beside` is set if the container joins the namespaces of another container.
                 if self.spec.netns.is_none() && self.spec.options.beside.is_none() {
                     sys::bring_up_loopback(pid).context("bring up the container's loopback")?;
                 }
@@ -139,13 +140,14 @@ impl ContainerHandle {
                 let (process, confinement) = self.describe_exec(init.pid, request, size, &stdio)?;
                 let spec = json!({"ociVersion": "1.0.2", "process": process});
                 let spec = serde_json::from_value(spec).context("describe the process")?;
+                // `kept` requests a reaper process.
                 let role =
                     if request.kept { ProcessRole::ExecWithReaper } else { ProcessRole::Exec };
                 let cgroup = self.hierarchies.cgroup(&self.cgroup);
                 let ulimits = &self.spec.options.ulimits;
-                let entry = ExecLauncher { init, cgroup: &cgroup, procs_file, ulimits };
+                let launcher = ExecLauncher { init, cgroup: &cgroup, procs_file, ulimits };
                 let executor = ConfiningExecutor::new(confinement, role);
-                entry.start(&spec, ExecStreams { stdio, console }, &executor)
+                launcher.start(&spec, ExecStreams { stdio, console }, &executor)
             }),
             OciBackend::Runc => {
                 let path = self.dir.join("exec.json");
@@ -171,14 +173,14 @@ impl ContainerHandle {
         };
         for mount in self.mounts() {
             let Mount::Volume { host_path, target, no_copy, .. } = mount else { continue };
-            let fill = PopulateOptions {
+            let options = PopulateOptions {
                 copy_files: !no_copy,
                 // Volumes declared by the image are removed with the container, so they need no sync.
                 durable: !host_path.starts_with(self.dir.path()),
                 owner: (identity.uid, identity.gid),
                 force_owner: no_copy && self.spec.user.is_some(),
             };
-            volume::create(&host_path, &target, &root, fill)
+            volume::create(&host_path, &target, &root, options)
                 .context(format_args!("create the volume for {}", target.display()))?;
         }
         self.create_nested_mount_points()

@@ -5,7 +5,7 @@
 //! | `spec.json` | the caller's spec; a directory without it belongs to no container |
 //! | `config.json` | the OCI runtime spec generated from it; the directory itself is the bundle |
 //! | `state.json` | [`StateRecord`]: init process, shim PID, timestamps |
-//! | `exit.json` | [`Exit`](crate::Exit), synced to disk before the exit is reported |
+//! | `exit.json` | [`ContainerExit`](crate::ContainerExit), synced to disk before the exit is reported |
 //! | `log`, `log.1` … | the container's output |
 //! | `line-numbers` | after the first rotation: the number of records that precede each log file |
 //! | `out`, `err` | FIFOs; both sides open them read-write, so a writer survives the loss of the reader |

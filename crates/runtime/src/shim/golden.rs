@@ -70,7 +70,7 @@ fn spec() -> ContainerSpec {
     spec
 }
 
-fn with_options() -> ContainerSpec {
+fn spec_with_options() -> ContainerSpec {
     let mut spec = spec();
     spec.image.volumes = vec!["/data".into()];
     spec.mounts = vec![Mount::Tmpfs {
@@ -145,7 +145,7 @@ fn cases() -> Vec<GoldenCase> {
     let lease = Lease { files: vec!["/run/leases/a".into()], kill_after_ms: 25_000 };
     vec![
         case("spec.json", &spec()),
-        case("spec-options.json", &with_options()),
+        case("spec-options.json", &spec_with_options()),
         case("state.json", &record()),
         case("exit.json", &exit()),
         case("request-start", &ShimRequest::Start),

@@ -15,7 +15,7 @@ use super::error::{ErrorContext as _, ShimError};
 use crate::shim::apparmor;
 use crate::sys;
 
-/// Interval after which an attached container exits if no other process is running in it.
+/// Interval after which an attached container (see [`wait_for_exec`]) exits if no other process is running in it.
 const IDLE_TIMEOUT_SECS: u32 = 60;
 /// Exit code when no client attached in time. The `timeout` command uses the same code.
 const EXIT_IDLE_TIMEOUT: i32 = 124;

@@ -84,7 +84,7 @@ impl OciTemplate<'_> {
             sysctls[name] = json!(value);
         }
         if options.beside.is_some() {
-            // The namespaces belong to another container, so their sysctls must not be changed.
+            // `beside` names another container whose namespaces this one joins, so their sysctls must not be changed.
             sysctls = json!({});
         }
         let mut linux = json!({

@@ -59,7 +59,7 @@ pub struct ShimServer {
     clients: BTreeMap<u64, ClientConnection>,
     next_client_id: u64,
     next_exec_cgroup_id: u64,
-    /// Progress of the command. Used only for attached containers.
+    /// Progress of the command. Used only for attached containers, whose command is started by an exec.
     command: AttachedCommand,
     guards: ActiveGuards,
 }
@@ -196,8 +196,8 @@ impl ShimServer {
             }
             if matches!(self.command, AttachedCommand::Running(command) if command == pid) {
                 self.command = AttachedCommand::Exited(status);
-                // The command has exited, so kill the init process. The signal fails harmlessly if that has just exited
-                // too.
+                // The command has exited, so kill the init process. The signal fails harmlessly if the init process has
+                // just exited too.
                 let _ = sys::pidfd_send_signal(self.init.pidfd.as_fd(), 9);
             }
             let exec_client = self

@@ -1,5 +1,5 @@
-//! Kills the process that owns the runtime with SIGKILL at many points of its work, and checks that a new runtime
-//! recovers.
+//! Kills the process that owns the runtime (the *agent*, which stands in for the worker) with SIGKILL at many points of
+//! its work, and checks that a new runtime recovers.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -73,8 +73,9 @@ pub struct WorkerFacts {
     pub route_firewall_blocks: Vec<FirewallBlocker>,
     /// Whether rsync is installed. It is needed to move volumes to other nodes.
     pub rsync: bool,
-    /// Result of mounting an ext4 test image on a loop device. The next field is the same for btrfs.
+    /// Result of mounting an ext4 test image on a loop device.
     pub ext4: ImageProbe,
+    /// Result of mounting a btrfs test image on a loop device.
     pub btrfs: ImageProbe,
     /// The DNS servers that containers will use.
     pub name_servers: Vec<IpAddr>,
@@ -132,7 +133,8 @@ pub struct PortOwner {
 }
 
 impl PortOwner {
-    /// Returns whether the process is the role's daemon, or the traffic process that holds a worker's ports.
+    /// Returns whether the process is the role's daemon, or the traffic process, a helper of the worker that holds its
+    /// published ports.
     pub fn belongs_to(&self, role: DaemonRole) -> bool {
         self.command == role.binary_name()
             || (role == DaemonRole::Worker && self.command == "cluster-traffic")

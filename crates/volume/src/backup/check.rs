@@ -40,7 +40,8 @@ impl BackupJob {
         let restoring = async {
             let found = self.until_cancelled(find_backup(&repository, host, &item.newest)).await;
             if found.is_err() {
-                // A repair may have removed this backup, and no newer one counts while the repository is marked.
+                // A repair of the repository may have removed this backup. Newer backups are reported as failed while
+                // the damage marker exists, so the marker must be rechecked here.
                 self.until_cancelled(Box::pin(recheck(&repository, item))).await?;
             }
             let (backup, method) = found?;

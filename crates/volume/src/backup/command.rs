@@ -177,12 +177,12 @@ fn check_exit(
     exit: Result<ExecExit, cluster_runtime::RuntimeError>,
     stderr: String,
 ) -> Result<(), BackupError> {
-    let how = match exit {
+    let exit_reason = match exit {
         Ok(ExecExit { code: Some(0), .. }) => return Ok(()),
         Ok(ExecExit { code: Some(code), .. }) => format!("ended with code {code}"),
         Ok(ExecExit { signal: Some(signal), .. }) => format!("was ended by signal {signal}"),
         Ok(_) => "ended with its task".to_owned(),
         Err(error) => format!("was cut off ({})", error_chain(&error)),
     };
-    Err(BackupError::CommandFailed { kind, exit_reason: how, stderr })
+    Err(BackupError::CommandFailed { kind, exit_reason, stderr })
 }

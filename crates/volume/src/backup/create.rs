@@ -77,18 +77,18 @@ impl BackupJob {
         opened: &mut OpenRepository,
         member: Option<&BackupSetMember>,
     ) -> Result<StoredBackup, BackupError> {
-        let OpenRepository { repository, host, existing: earlier } = opened;
+        let OpenRepository { repository, host, existing } = opened;
         let (repository, host) = (&*repository, host.as_str());
         let upload = match Box::pin(self.store(item, repository, host, member)).await {
             Err(error) if error.is_target_full() => Box::new(error),
             other => return other,
         };
-        match self.until_cancelled(free_space(repository, host, item, earlier)).await {
+        match self.until_cancelled(free_space(repository, host, item, existing)).await {
             Ok(true) => {}
             Ok(false) => return Err(BackupError::StillFull(upload)),
             Err(error) => return Err(BackupError::FreeSpace { upload, source: Box::new(error) }),
         }
-        *earlier = self.until_cancelled(repository.snapshots()).await?;
+        *existing = self.until_cancelled(repository.snapshots()).await?;
         Box::pin(self.store(item, repository, host, member)).await
     }
 
@@ -100,9 +100,9 @@ impl BackupJob {
         stored: StoredBackup,
         created: &mut Option<Backup>,
     ) -> Result<(), BackupError> {
-        let OpenRepository { repository, host, existing: earlier } = opened;
+        let OpenRepository { repository, host, existing } = opened;
         let (host, StoredBackup { id, size, method }) = (host.as_str(), stored);
-        if damage::is_marked(&earlier) {
+        if damage::is_marked(&existing) {
             return Err(BackupError::StoredInDamagedRepository {
                 id,
                 remedy: damage::remedy(&repository, item),
@@ -111,14 +111,14 @@ impl BackupJob {
         let name = method.name().to_owned();
         *created = Some(Backup { id, bytes: size.bytes, method: name, ..Backup::default() });
         let retention =
-            self.until_cancelled(apply_retention(&repository, host, item, &earlier)).await;
+            self.until_cancelled(apply_retention(&repository, host, item, &existing)).await;
         retention.map_err(|error| error.context("the backup was made, but older ones stay"))?;
         let Some(limit) = volume_capacity(item).filter(|_| method != BackupMethod::Dump) else {
             return Ok(());
         };
         // Managers retry a failed backup every few minutes, so only the first oversized backup reports an error.
         let previous =
-            earlier.iter().rfind(|snapshot| snapshot.host == host && !snapshot.is_set_aside);
+            existing.iter().rfind(|snapshot| snapshot.host == host && !snapshot.is_set_aside);
         if size.bytes <= limit || previous.is_some_and(|snapshot| snapshot.bytes > limit) {
             return Ok(());
         }
@@ -175,7 +175,7 @@ impl BackupJob {
             (false, false) => BackupMethod::InUse,
         };
         let label = SnapshotLabel { host, method: method.name(), is_set_aside: false };
-        let since = mtime::doubtful_since(SystemTime::now());
+        let since = mtime::unreliable_since(SystemTime::now());
         let storing = Box::pin(repository.store_dir(label, &source.dir, source.size.bytes));
         let stored = self.until_cancelled(storing).await;
         if method == BackupMethod::InUse {
@@ -250,8 +250,8 @@ pub(super) async fn free_space(
     Ok(has_removed)
 }
 
-/// Removes the backups that the retention policy does not keep, and expired set-aside dumps. Returns whether any was
-/// removed.
+/// Removes the backups that the retention policy does not keep, and expired set-aside dumps (safety dumps taken before
+/// a restore). Returns whether any was removed.
 async fn remove_expired(
     repository: &ResticRepository,
     host: &str,

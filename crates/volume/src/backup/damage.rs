@@ -28,14 +28,14 @@ pub async fn mark_on_damage<T>(
     read: impl Future<Output = Result<T, ResticError>>,
 ) -> Result<T, BackupError> {
     match read.await {
-        Err(ResticError::Damaged { message: said }) => {
-            if let Err(error) = Box::pin(mark(repository, &said)).await {
+        Err(ResticError::Damaged { message }) => {
+            if let Err(error) = Box::pin(mark(repository, &message)).await {
                 tracing::warn!(
                     error = error_chain(&error),
                     "failed to mark a backup repository as damaged"
                 );
             }
-            Err(BackupError::Damaged { remedy: remedy(repository, item), output: said })
+            Err(BackupError::Damaged { remedy: remedy(repository, item), output: message })
         }
         other => Ok(other?),
     }

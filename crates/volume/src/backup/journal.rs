@@ -1,7 +1,8 @@
 //! Records the progress of restores, so that none is repeated after a restart. Reading a dump twice duplicates rows,
 //! and restoring files twice overwrites a task's newer writes.
 //!
-//! Each step is an empty file named `TICKET.STEP`, so a record cannot be partially written. All calls block.
+//! Each step is an empty file named `TICKET.STEP`, where the ticket is the id of the restore's work order. A record
+//! therefore cannot be partially written. All calls block.
 
 use std::fs;
 use std::io;

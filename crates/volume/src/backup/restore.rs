@@ -1,4 +1,7 @@
 //! Restores a backup: files go into a new, unused copy, and a dump goes to a restore command in the task.
+//!
+//! A *copy* is one instance of a volume's data on this node. Before a dump overwrites the current data, that data is
+//! *set aside*: saved as a snapshot or as another dump, so that the restore can be undone.
 
 use std::fs::{self, File};
 use std::io;
@@ -124,7 +127,8 @@ impl BackupJob {
     }
 }
 
-/// Removes the leftovers of an earlier attempt, and returns the directory in which restic creates [`FOLDER`]. Blocking.
+/// Removes the leftovers of an earlier attempt, and returns the directory in which restic creates
+/// [`SNAPSHOT_DIR_NAME`]. Blocking.
 fn prepare_copy(
     volumes: &LocalVolumes,
     mount_ref: &MountRef,

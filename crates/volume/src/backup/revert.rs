@@ -1,4 +1,5 @@
-//! Restores a part from data on this node: a snapshot, or data that was set aside.
+//! Restores a part (one instance of a volume) from data on this node: a snapshot, or data that was *set aside*, which
+//! means kept for a limited time after it was replaced. A *copy* is the data of a part on one node.
 //!
 //! *Guarantee.* The source is not modified, and the part's current data is set aside before it is replaced. *On
 //! failure* of this worker the restore runs again, which is safe because it is idempotent.
@@ -104,7 +105,8 @@ fn is_in_use(work: &pb::VolumeWork, copy: &pb::PartCopy) -> bool {
     primaries.chain(work.hold.iter().map(|part| &part.copy)).any(|used| used.as_ref() == Some(copy))
 }
 
-/// A directory in which the source may be. A copy is renamed when its epoch changes, so there can be several.
+/// A directory that may contain the source. A copy's directory is named by its epoch (generation number) and is renamed
+/// when the epoch changes, so there can be several candidates.
 struct CandidateCopy {
     mount_ref: MountRef,
     is_in_use: bool,
@@ -128,41 +130,39 @@ fn find_source(
         number => (SubvolumeKind::PreUpdate, number, "snapshot"),
     };
     let missing = || io::Error::other(format!("{description} {number} is no longer on its node"));
-    for CandidateCopy { mount_ref: claim, is_in_use } in candidates {
+    for CandidateCopy { mount_ref, is_in_use } in candidates {
         let may_be_set_aside = subvolume_kind == SubvolumeKind::SetAside && !is_in_use;
-        let Some(kind) = file_systems.kind(claim.copy_dir())? else {
+        let Some(kind) = file_systems.kind(mount_ref.copy_dir())? else {
             // An empty directory may be the former mount point of an image.
-            let has_files =
-                fs::read_dir(claim.copy_dir()).is_ok_and(|mut entries| entries.next().is_some());
+            let has_files = fs::read_dir(mount_ref.copy_dir())
+                .is_ok_and(|mut entries| entries.next().is_some());
             if has_files && may_be_set_aside {
                 return Ok(RestoreSource {
-                    path: claim.copy_dir().to_owned(),
-                    mount_ref: claim,
+                    path: mount_ref.copy_dir().to_owned(),
+                    mount_ref,
                     was_live_data: true,
                 });
             }
             continue;
         };
-        file_systems
-            .mount(&claim, StorageFormat { size_bytes: 0, btrfs: kind == FileSystemKind::Btrfs })?;
-        let subvolumes = CopySubvolumes::new(file_systems, claim.copy_dir());
+        file_systems.mount(
+            &mount_ref,
+            StorageFormat { size_bytes: 0, btrfs: kind == FileSystemKind::Btrfs },
+        )?;
+        let subvolumes = CopySubvolumes::new(file_systems, mount_ref.copy_dir());
         let path = subvolumes.path(subvolume_kind, number);
         if kind == FileSystemKind::Btrfs && path.try_exists()? {
-            return Ok(RestoreSource { path, mount_ref: claim, was_live_data: false });
+            return Ok(RestoreSource { path, mount_ref, was_live_data: false });
         }
         if !may_be_set_aside {
             break;
         }
         if subvolumes.data().try_exists()? {
-            return Ok(RestoreSource {
-                path: subvolumes.data(),
-                mount_ref: claim,
-                was_live_data: true,
-            });
+            return Ok(RestoreSource { path: subvolumes.data(), mount_ref, was_live_data: true });
         }
         let round = subvolumes.newest_complete_round()?.ok_or_else(missing)?;
         let path = subvolumes.path(SubvolumeKind::Round, round);
-        return Ok(RestoreSource { path, mount_ref: claim, was_live_data: false });
+        return Ok(RestoreSource { path, mount_ref, was_live_data: false });
     }
     Err(missing())
 }

@@ -1,4 +1,5 @@
-//! Backs up the volumes of one task as a set, and chooses a complete set for a restore.
+//! Backs up the volumes of one task as a set, and chooses a complete set for a restore. The backup of each volume is a
+//! *member* of the set, and has its own *ticket* (work order id).
 //!
 //! *Flow.* All repositories are opened, all snapshots are taken while the tasks are frozen, and the members are
 //! uploaded one after another. Members without btrfs are read directly, because the managers keep their tasks stopped
@@ -218,13 +219,12 @@ impl BackupJob {
         repositories: &[OpenRepository],
         failed: &pb::BackUpPart,
     ) {
-        for (item, OpenRepository { repository, host, existing: earlier }) in
-            items.iter().zip(repositories)
+        for (item, OpenRepository { repository, host, existing }) in items.iter().zip(repositories)
         {
             if item.ticket == failed.ticket {
                 continue;
             }
-            let freeing = Box::pin(free_space(repository, host, item, earlier));
+            let freeing = Box::pin(free_space(repository, host, item, existing));
             if let Err(error) = self.until_cancelled(freeing).await {
                 tracing::warn!(%error, "failed to free space for a backup set");
             }

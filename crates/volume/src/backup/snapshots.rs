@@ -1,5 +1,5 @@
 //! Pre-update snapshots. They are taken between two revisions of a service, while the data is at rest, and are stored
-//! in the volume's image.
+//! in the volume's disk image. A *part* is one node-local instance of a volume, and its *home* is the node that has it.
 //!
 //! *Flow*: [`before_start`] runs after the previous container has released a part, and records the next writer in the
 //! image. [`run`] prunes surplus snapshots and collects the state to report. *Guarantee*: snapshots are deleted when

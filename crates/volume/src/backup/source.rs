@@ -1,4 +1,6 @@
 //! Prepares the directory that a file backup reads. All calls block.
+//!
+//! A *copy* is one instance of a volume's data on this node, and a *ticket* is the id of the backup's work order.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -80,8 +82,8 @@ pub fn mount(
     Ok(Some(kind))
 }
 
-/// Snapshots `data`, or the newest round of a second copy. This is the second step of [`open`], for btrfs only. Tasks
-/// may be frozen meanwhile, so slow work belongs in [`locate`].
+/// Snapshots `data`, or, in a second copy (replica), the newest replicated snapshot. This is the second step of
+/// [`open`], for btrfs only. Tasks may be frozen meanwhile, so slow work belongs in [`locate`].
 pub fn snapshot(
     volumes: &LocalVolumes,
     subvolumes: &CopySubvolumes,
@@ -126,7 +128,7 @@ pub fn locate(
     if is_snapshot
         && !volumes.node.file_systems.is_read_only(&dir)?
         && let Err(error) =
-            prepare_snapshot(&dir, &subvolumes.data(), mtime::doubtful_since(started))
+            prepare_snapshot(&dir, &subvolumes.data(), mtime::unreliable_since(started))
     {
         // If this fails, the periodic cleanup deletes the snapshot.
         let _ = subvolumes.delete(SubvolumeKind::Backup, ticket);

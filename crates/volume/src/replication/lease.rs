@@ -1,5 +1,5 @@
-//! Leases for parts with a second copy. A container that uses such a part runs only while a manager or the secondary
-//! responds to this node.
+//! Leases for parts (volume instances) that have a second copy (a replica on another node, the secondary). A container
+//! that uses such a part runs only while a manager or the secondary responds to this node.
 //!
 //! *Flow*: the managers specify which copies have a lease. The lease is armed, and then renewed, by each heartbeat that
 //! a manager or the secondary acknowledges. After [`LEASE_STOP_MS`] without an acknowledgement, supervisors stop their

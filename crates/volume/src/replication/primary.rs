@@ -1,4 +1,5 @@
-//! The primary side of replication: keeps the second copies of this node's parts current.
+//! The primary side of replication: keeps the second copies (replicas) of this node's parts (volume instances) current.
+//! A *round* replicates one snapshot, and a *ticket* is the id of a work order from the managers.
 //!
 //! *Flow*: every third of `max-loss`, a [`round`] sends the changes, for all volumes of one container
 //! [together](consistency_group). On a separate connection the primary sends a [`heartbeat`] to the secondary, whose
@@ -51,7 +52,7 @@ const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Replicates all parts whose home is this node.
+/// Replicates all parts for which this node is the primary.
 pub(crate) struct Primaries {
     volumes: Arc<LocalVolumes>,
     transport: Arc<dyn SnapshotTransport>,

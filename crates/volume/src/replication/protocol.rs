@@ -1,5 +1,5 @@
-//! The replication protocol. A *round* is a read-only snapshot of a part, which is sent to another node as an increment
-//! to a snapshot that both nodes have.
+//! The replication protocol. A *round* is a read-only snapshot of a part (volume instance), which is sent to another
+//! node as an increment to a snapshot that both nodes have. A *copy* is the data of a part on one node.
 //!
 //! This module has the definitions that both sides share: snapshot ids, the [`messages`], and the two traits for disk
 //! and network access. [`super::primary`] sends, and [`super::secondary`] receives.

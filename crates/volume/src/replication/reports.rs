@@ -1,4 +1,5 @@
-//! The state of second copies that this node reports to the managers.
+//! The state of second copies (volume replicas) that this node reports to the managers. A *ticket* is the id of the
+//! work order for one second copy.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! The secondary side of replication: holds second copies, and receives btrfs parts that move to this node.
+//! The secondary side of replication: holds second copies (replicas), and receives btrfs parts (volume instances) that
+//! move to this node. A *round* is one replicated snapshot, and a *ticket* is the id of a work order.
 //!
 //! *Flow*: [`receive`] writes incoming rounds to the [`store`] of each copy. This module responds to the primary's
 //! heartbeats. [`reconcile`] maintains each copy and performs takeovers.

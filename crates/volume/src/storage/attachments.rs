@@ -1,6 +1,6 @@
-//! Tracks which containers on this node use which copies. The managers ensure that two tasks of a slot never run at
-//! once. However, a task that they abandoned while this node was unreachable may still be stopping when its successor
-//! is about to start.
+//! Tracks which containers on this node use which copies (local instances of a volume's data). The managers ensure that
+//! two tasks of a slot (one replica position of a service) never run at once. However, a task that they abandoned while
+//! this node was unreachable may still be stopping when its successor is about to start.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

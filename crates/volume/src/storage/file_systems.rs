@@ -1,8 +1,8 @@
 //! The interface to the file systems that hold copies with a size limit. Production uses image files
 //! ([`super::image_files::ImageFiles`]), and simulations use [`simulated`] file systems.
 //!
-//! A copy is identified by its directory, which is the mount point of its file system. Methods that are not `async`
-//! block.
+//! A *copy* is one instance of a volume's data on this node. It is identified by its directory, which is the mount
+//! point of its file system. Methods that are not `async` block.
 
 pub mod simulated;
 

@@ -1,5 +1,6 @@
-//! Takes snapshots of several volumes at one moment, for second copies and backups. The containers that use the volumes
-//! are frozen meanwhile, so that the snapshots are crash-consistent with each other.
+//! Takes snapshots of several volumes at one moment, for replication and backups. The containers that use the volumes
+//! are frozen meanwhile, so that the snapshots are crash-consistent with each other. A *copy* is one instance of a
+//! volume's data on this node.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,7 +16,7 @@ use crate::unwind::blocking;
 use crate::volumes::LocalVolumes;
 
 /// Maximum freeze duration for each attempt. If a disk never completes its snapshots within the short limit, a longer
-/// freeze is better than a copy that is never current.
+/// freeze is better than a replica that is never current.
 const FREEZE_LIMITS: [Duration; 4] =
     [SHORT_FREEZE, SHORT_FREEZE, SHORT_FREEZE, Duration::from_secs(1)];
 const SHORT_FREEZE: Duration = Duration::from_millis(100);

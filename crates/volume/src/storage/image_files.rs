@@ -1,5 +1,5 @@
-//! Copies with a size limit. Each is a file system in a fully preallocated image file. A task that fills it gets "no
-//! space left", and other tasks are not affected.
+//! Copies (local instances of a volume's data) with a size limit. Each is a file system in a fully preallocated image
+//! file. A task that fills it gets "no space left", and other tasks are not affected.
 //!
 //! The data is in a subdirectory, because the root of the file system contains `lost+found`, which databases would not
 //! accept.
@@ -54,8 +54,8 @@ pub fn backing_path(copy_dir: &Path, size_bytes: u64) -> PathBuf {
     if size_bytes == 0 { copy_dir.to_owned() } else { image_path(copy_dir) }
 }
 
-/// Creates, grows and mounts a copy's file system as needed, and returns its data directory. Opening a second copy
-/// promotes it to the live part. Blocking.
+/// Creates, grows and mounts a copy's file system as needed, and returns its data directory. Opening a second copy (a
+/// replica) promotes it to the live volume. Blocking.
 pub fn open(
     file_systems: &Arc<dyn FileSystems>,
     mount_ref: &MountRef,

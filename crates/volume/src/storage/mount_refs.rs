@@ -1,5 +1,6 @@
-//! Tracks the users of each copy's directory, including users that only hold its path so far. The file system must stay
-//! mounted while it has users. Otherwise writes would go to the underlying directory instead of the volume.
+//! Tracks the users of the directory of each copy (a local instance of a volume's data), including users that only hold
+//! its path so far. The file system must stay mounted while it has users. Otherwise writes would go to the underlying
+//! directory instead of the volume.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -17,8 +18,8 @@ pub struct MountRef {
 }
 
 impl MountRefs {
-    /// Acquires a reference. `owner` is a task's id, a transfer's ticket, or 0. One owner may hold several references
-    /// to a copy.
+    /// Acquires a reference. `owner` is a task's id, a transfer's ticket (work order id), or 0. One owner may hold
+    /// several references to a copy.
     pub fn acquire(&self, copy_dir: PathBuf, owner: u64) -> MountRef {
         lock(&self.0).push((copy_dir.clone(), owner));
         MountRef { refs: self.clone(), copy_dir, owner }

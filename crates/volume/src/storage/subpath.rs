@@ -1,6 +1,7 @@
 //! Mounts a subdirectory of a volume, for tasks that do not mount the whole volume.
 //!
-//! The mount uses the opened file descriptor, so the path cannot be swapped in between: see [`for_copy`].
+//! The mount uses the opened file descriptor, so the path cannot be swapped between opening and mounting: see
+//! [`safe_path`].
 
 use std::fs;
 use std::io;

@@ -1,4 +1,5 @@
-//! The subvolume layout of a copy on btrfs.
+//! The subvolume layout of a copy on btrfs. A *copy* is the data of one volume instance (a *part*) on this node, and a
+//! *second copy* is a replica. A *round* is one replicated snapshot, and a *ticket* is the id of a work order.
 //!
 //! | subvolume | content |
 //! | --- | --- |
@@ -175,7 +176,7 @@ impl CopySubvolumes {
         self.file_systems.sync(&self.copy_dir)
     }
 
-    /// Deletes `data` with any nested subvolumes. The managers order this only if the home has all of its files.
+    /// Deletes `data` with any nested subvolumes. The managers order this only if the primary has all of these files.
     pub fn delete_data(&self) -> io::Result<()> {
         let _lock = self.lock_exclusive()?;
         self.file_systems.delete_recursively(&self.data())?;
@@ -295,8 +296,8 @@ impl CopySubvolumes {
         fs::set_permissions(self.data(), self.data().metadata()?.permissions())
     }
 
-    fn directory(&self, directory: SubvolumeKind) -> PathBuf {
-        self.copy_dir.join(match directory {
+    fn directory(&self, kind: SubvolumeKind) -> PathBuf {
+        self.copy_dir.join(match kind {
             SubvolumeKind::PreUpdate => "snapshots",
             SubvolumeKind::SetAside => "aside",
             SubvolumeKind::Round => "shipped",

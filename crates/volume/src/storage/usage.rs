@@ -1,4 +1,5 @@
-//! Measures the disk usage of volumes on request.
+//! Measures the disk usage of volumes on request. A *part* is one instance of a volume, and a *copy* is its data on
+//! this node.
 
 use std::fs;
 use std::io;

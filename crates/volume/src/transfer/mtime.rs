@@ -1,4 +1,5 @@
-//! Prepares the destination after each rsync round, so that the last round leaves identical bytes on both sides.
+//! Prepares the destination after each round (one run of rsync), so that the last round leaves identical bytes on both
+//! sides.
 //!
 //! rsync skips files with the same size and mtime. While a container writes, a file may change without a new mtime:
 //! within the same clock tick, or through mapped memory that the kernel has not written back yet. Files that were
@@ -26,14 +27,14 @@ const WRITEBACK_MARGIN: Duration = Duration::from_secs(60);
 
 /// Returns the Unix time in seconds from which mtimes are unreliable: newer files may have changed while they were
 /// copied.
-pub fn doubtful_since(started: SystemTime) -> i64 {
+pub fn unreliable_since(started: SystemTime) -> i64 {
     let since =
         started.duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(WRITEBACK_MARGIN);
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// Returns the path of the marker file that exists during a round into the copy. The file contains the round's
-/// `doubtful_since`.
+/// Returns the path of the marker file that exists during a round into this directory. The file contains the time from
+/// which the round's mtimes are unreliable.
 pub fn marker_path(copy_dir: &Path) -> PathBuf {
     copy_dir.with_extension("round")
 }

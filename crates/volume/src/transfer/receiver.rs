@@ -1,6 +1,6 @@
-//! Receives volume data from other workers with rsync. Only transfers that the managers announced are accepted, and
-//! only into a copy that is not in use yet. The tasks' container images are pulled first, while the tasks keep running
-//! on the old node.
+//! Receives volume data from other workers with rsync. Only transfers that the managers announced in a work order are
+//! accepted, and only into a directory that is not in use yet. The *ticket* is the id of that order. The tasks'
+//! container images are pulled first, while the tasks keep running on the old node.
 
 use std::io;
 use std::process::Stdio;

@@ -1,4 +1,5 @@
-//! The options and exit codes of rsync, and copies between local directories.
+//! The options and exit codes of rsync, and copies between local directories. A transfer consists of *rounds*, each of
+//! which is one run of rsync.
 
 use std::io;
 use std::path::Path;

@@ -127,13 +127,13 @@ fn reexec_in_pid_namespace() -> anyhow::Result<()> {
 }
 
 /// Makes this process die with its parent, because a caller that cancels rsync kills only the parent.
-fn exit_with_parent(starter: u32) -> io::Result<()> {
+fn exit_with_parent(parent_pid: u32) -> io::Result<()> {
     set_pdeathsig(Signal::SIGKILL)?;
     // The parent may have exited already. `getppid` cannot detect that, because the parent is outside this PID
     // namespace.
     let status = fs::read_to_string("/proc/self/status")?;
     let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"));
-    if parent.and_then(|parent| parent.trim().parse().ok()) == Some(starter) {
+    if parent.and_then(|parent| parent.trim().parse().ok()) == Some(parent_pid) {
         Ok(())
     } else {
         Err(io::Error::other("the parent process has exited"))

@@ -1,4 +1,5 @@
-//! Sends the data of a volume with rsync: to another node over the mesh, or to another copy on this node.
+//! Sends the data of a volume instance (a *part*) with rsync: to another node over the mesh, or to another directory (a
+//! *copy*) on this node.
 //!
 //! While tasks are writing, the data is copied in rounds. Each round transfers the changes made during the previous
 //! one.
@@ -41,6 +42,7 @@ const ERROR_RESULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first message on a connection to the receiving worker.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TransferRequest {
+    /// The id of the work order for this transfer.
     pub ticket: u64,
     /// The arguments for the receiver's rsync.
     pub args: Vec<String>,
@@ -101,7 +103,7 @@ impl PartSender for RsyncSender {
         let mut durations = Vec::new();
         loop {
             let started = Instant::now();
-            let doubtful_since = (!item.last).then(|| mtime::doubtful_since(SystemTime::now()));
+            let doubtful_since = (!item.last).then(|| mtime::unreliable_since(SystemTime::now()));
             match &local_target {
                 Some((to, dir)) => {
                     let (copy_dir, data_dir) = (to.copy_dir().to_owned(), dir.clone());

@@ -10,7 +10,7 @@ use cluster_pb::types::v1 as pb;
 
 use super::{DecodeError, field_error, ports};
 
-/// Default numbers of succeeded and failed launches that are retained for a scheduled job.
+/// Default numbers of succeeded and failed runs that are retained for a scheduled job.
 const DEFAULT_KEEP_SUCCEEDED: u32 = 3;
 const DEFAULT_KEEP_FAILED: u32 = 1;
 

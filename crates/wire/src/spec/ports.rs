@@ -1,4 +1,4 @@
-//! Converts port specs to and from protobuf.
+//! Converts port specs to and from protobuf. The source mode `Visitor` preserves the client's source address.
 
 use cluster_model::spec::{PortSpec, SourceMode, TransportProtocol};
 use cluster_pb::types::v1 as pb;

@@ -1,4 +1,4 @@
-//! Converts volume specs to and from protobuf.
+//! Converts volume specs to and from protobuf. A second copy is a replica of the volume's data on another node.
 
 use cluster_model::volume::backups::BackupRetention;
 use cluster_model::volume::protection::ProtectionSpec;

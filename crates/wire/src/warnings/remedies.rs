@@ -1,4 +1,8 @@
-//! Remedies for warnings about a part. The right remedy depends on the rest of the part's status.
+//! Remedies for warnings about a part, which is one node-local instance of a volume. The right remedy depends on the
+//! rest of the part's status.
+//!
+//! The *home* is the node that stores the part, the *second copy* is a replica on another node, and a *takeover* is a
+//! failover to that copy. Data that is *set aside* was replaced, but is kept so that it can be restored.
 
 use cluster_pb::control::v1::{Volume, VolumePart};
 

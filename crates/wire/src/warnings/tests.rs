@@ -1,4 +1,5 @@
-//! Tests that each warning about data names a command that resolves it.
+//! Tests that each warning about data names a command that resolves it. A part is one node-local instance of a volume,
+//! its second copy is a replica on another node, and `trouble` is an error message.
 
 use cluster_pb::control::v1::{PartBackups, SecondCopy, SetAside};
 use cluster_pb::types::v1::{VolumeProtection, VolumeSpec};

@@ -53,6 +53,7 @@ struct StoredTask {
     slot: u32,
     revision: u32,
     desired: DesiredState,
+    /// Stored name of [`Assignment::withdrawn_version`].
     withdrawn: u64,
     target_ports: Vec<u16>,
     #[serde(default)]

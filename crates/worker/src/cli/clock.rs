@@ -1,5 +1,5 @@
 //! Detects when the system clock steps back while the worker runs, for example after a boot with a wrong date. Peers
-//! would reject this node's WireGuard key until the clock has caught up: see [`key`].
+//! would reject this node's WireGuard key until the clock has caught up: see [`wireguard_key`].
 
 use std::time::{Duration, SystemTime};
 

@@ -17,26 +17,26 @@ pub(super) enum ImageCommand {
     /// directory; prints the imported names.
     Load {
         #[command(flatten)]
-        folder: DataDirArgs,
+        dir: DataDirArgs,
         /// File or directory; `-` reads an archive from standard input.
         archive: PathBuf,
     },
     /// List names, digests and sizes.
     Ls {
         #[command(flatten)]
-        folder: DataDirArgs,
+        dir: DataDirArgs,
     },
     /// Add a name to an image.
     Tag {
         #[command(flatten)]
-        folder: DataDirArgs,
+        dir: DataDirArgs,
         image: String,
         name: String,
     },
     /// Remove images by name, with the layers that only they use.
     Rm {
         #[command(flatten)]
-        folder: DataDirArgs,
+        dir: DataDirArgs,
         #[arg(required = true)]
         images: Vec<String>,
         /// Remove an image even if a container on this node uses it; the container keeps its layers.
@@ -46,7 +46,7 @@ pub(super) enum ImageCommand {
     /// Remove layers and other data that no image uses.
     Prune {
         #[command(flatten)]
-        folder: DataDirArgs,
+        dir: DataDirArgs,
         /// Also remove all images that no container on this node uses.
         #[arg(long, short)]
         all: bool,
@@ -82,7 +82,7 @@ impl DataDirArgs {
 pub(super) fn run(command: ImageCommand) -> anyhow::Result<()> {
     telemetry::init(LogFormat::Text, "warn")?;
     let (data, request) = match command {
-        ImageCommand::Load { folder, archive } => {
+        ImageCommand::Load { dir: folder, archive } => {
             let archive = if archive.as_os_str() == "-" {
                 stdin_path()?
             } else {
@@ -93,14 +93,16 @@ pub(super) fn run(command: ImageCommand) -> anyhow::Result<()> {
             // Images may be loaded on a host before it joins.
             (folder.resolve()?, socket::ImageRequest::Load(archive))
         }
-        ImageCommand::Ls { folder } => (folder.resolve_existing()?, socket::ImageRequest::List),
-        ImageCommand::Tag { folder, image, name } => {
+        ImageCommand::Ls { dir: folder } => {
+            (folder.resolve_existing()?, socket::ImageRequest::List)
+        }
+        ImageCommand::Tag { dir: folder, image, name } => {
             (folder.resolve_existing()?, socket::ImageRequest::Tag(image, name))
         }
-        ImageCommand::Rm { folder, images, force } => {
+        ImageCommand::Rm { dir: folder, images, force } => {
             (folder.resolve_existing()?, socket::ImageRequest::Remove { images, force })
         }
-        ImageCommand::Prune { folder, all } => {
+        ImageCommand::Prune { dir: folder, all } => {
             (folder.resolve_existing()?, socket::ImageRequest::Prune { all })
         }
     };

@@ -182,7 +182,7 @@ async fn detect_encryption(data: &DataDir) -> anyhow::Result<Option<router::Encr
 }
 
 impl NetworkSetup {
-    pub fn handle(&self) -> Arc<dyn NetworkDriver> {
+    pub fn driver(&self) -> Arc<dyn NetworkDriver> {
         match &self.routing {
             Some(routing) => Arc::new(routing.routed.clone()),
             None => Arc::new(BridgeNetwork(self.bridge.clone())),

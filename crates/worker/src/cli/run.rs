@@ -1,4 +1,7 @@
 //! Runs the worker daemon: start-up checks, the first join, construction of the node's components, and signal handling.
+//!
+//! A *second copy* is the replica of a volume on another node. A *leased* volume may be used only while this node holds
+//! its lease.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -80,7 +83,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     systemd::status("starting");
     let (mut starting, mut is_stopping) =
         (Box::pin(start_worker(&args, data.clone(), &scope)), false);
-    let (worker, copies, is_first_start) = tokio::select! {
+    let (worker, replication, is_first_start) = tokio::select! {
         started = &mut starting => started?,
         request = signals.recv() => {
             if !request.needs_final_sync(&data).await {
@@ -100,7 +103,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     let outcome = tokio::select! {
         request = stop_signal => {
             if request.needs_final_sync(&data).await {
-                prepare_planned_stop(&copies, &mut signals, &scope).await;
+                prepare_planned_stop(&replication, &mut signals, &scope).await;
             }
             tracing::info!("worker stopping; containers keep running");
             systemd::stopping("stopping; containers keep running");
@@ -128,7 +131,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
 
 /// Stops the tasks of leased volumes and sends their last changes. A second signal ends the wait.
 async fn prepare_planned_stop(
-    copies: &ReplicationService,
+    replication: &ReplicationService,
     signals: &mut StopSignals,
     scope: &Scope,
 ) {
@@ -140,7 +143,7 @@ async fn prepare_planned_stop(
         }
     };
     tokio::select! {
-        () = copies.send_final_rounds(abort) => {}
+        () = replication.send_final_rounds(abort) => {}
         never = extend_stop_timeout() => match never {},
     }
 }
@@ -178,9 +181,9 @@ async fn report_status(mut session: watch::Receiver<SessionState>, is_first_star
 }
 
 /// Feeds the systemd watchdog as long as the session loop makes progress.
-async fn watchdog(pulse: Arc<WatchdogTimer>) {
+async fn watchdog(timer: Arc<WatchdogTimer>) {
     systemd::run_watchdog(|| {
-        let alive = pulse.elapsed() < SESSION_STALL_TIMEOUT;
+        let alive = timer.elapsed() < SESSION_STALL_TIMEOUT;
         async move { alive }
     })
     .await;
@@ -233,14 +236,14 @@ async fn start_worker(
     description.capacity = capacity;
     description.generic = generic;
     description.worker.metrics_port = Some(args.metrics_port);
-    let parts = NodeDrivers {
+    let drivers = NodeDrivers {
         runtime: Arc::new(open_runtime(args, &data)?),
         images: Arc::new(StoredImages {
             store,
             registries: registry_options(args),
             logins: RegistryLogins::default(),
         }),
-        network: network.handle(),
+        network: network.driver(),
         file_systems: Arc::new(volumes::image_files(data.clone())),
         balancers: Arc::new(network.traffic.clone()),
     };
@@ -256,27 +259,27 @@ async fn start_worker(
         tls,
         member,
         description,
-        drivers: parts,
+        drivers,
         ingress: Some(ingress),
         node_metrics: !args.no_node_metrics,
     };
-    let (name, carrier) = (setup.member.name.clone(), Arc::new(RsyncSender::new(&setup.tls)));
+    let (name, sender) = (setup.member.name.clone(), Arc::new(RsyncSender::new(&setup.tls)));
     let (dialer, tls) = (Arc::new(MeshDialer::new(&setup.tls)), setup.tls.clone());
     let worker = worker::start(setup, scope).await?;
-    let WorkerHandle { node, volumes, session, revision_images: kept_images, .. } = &worker;
+    let WorkerHandle { node, volumes, session, revision_images, .. } = &worker;
     scope.spawn("last lines", OnError::Log, worker.logs.clone().run(node.clone(), dialer.clone()));
     let copies = ReplicationService::new(volumes.clone(), Arc::new(BtrfsTransport), dialer);
-    let carrier = Arc::new(copies.part_sender(carrier));
+    let sender = Arc::new(copies.part_sender(sender));
     // Data and traffic depend on the loops with `OnError::Shutdown`. If one panics, the worker exits to be restarted.
     scope.spawn("copies", OnError::Shutdown, copies.clone().run());
-    scope.spawn("volumes", OnError::Shutdown, cluster_volume::work::run(volumes.clone(), carrier));
+    scope.spawn("volumes", OnError::Shutdown, cluster_volume::work::run(volumes.clone(), sender));
     scope.spawn("backups", OnError::Shutdown, cluster_volume::backup::run(volumes.clone()));
     scope.spawn_cooperative("forwarding", OnError::Log, |stop| {
         worker.forwarding.clone().run(args.listen_address(advertise), stop)
     });
     let receiving = volumes::serve_peers(volumes.clone(), copies.clone(), worker.logs.clone());
     scope.spawn("data", OnError::Shutdown, receiving);
-    let image_gc = run_image_gc(node.clone(), kept_images.clone(), args.image_disk_limit);
+    let image_gc = run_image_gc(node.clone(), revision_images.clone(), args.image_disk_limit);
     scope.spawn("images", OnError::Log, image_gc);
     scope.spawn("measure", OnError::Log, worker.stats.clone().run());
     scope.spawn("disk", OnError::Log, {

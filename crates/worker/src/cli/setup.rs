@@ -65,7 +65,7 @@ pub(super) struct JoinArgs {
     #[arg(long, value_name = "DIR", env = "CLUSTER_WORKER_DATA_DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
     #[command(flatten)]
-    enlisting: EnrollArgs,
+    enroll: EnrollArgs,
     /// File for the unit's settings.
     #[arg(long, value_name = "FILE", default_value = "/etc/cluster/worker.env", hide = true)]
     env_file: PathBuf,
@@ -85,7 +85,7 @@ pub(super) fn run(args: &JoinArgs) -> anyhow::Result<()> {
     let join_settings =
         vec![setting("JOIN", args.managers.join(",")), (TOKEN_ENV.to_owned(), text)];
     if enroll_state(&args.data_dir) != EnrollState::Member {
-        args.enlisting.run_preflight(run_checks(&preflight_options(args, ca)))?;
+        args.enroll.run_preflight(run_checks(&preflight_options(args, ca)))?;
     }
     let settings = persistent_settings(args);
     let plan = EnrollPlan {
@@ -104,7 +104,7 @@ pub(super) fn run(args: &JoinArgs) -> anyhow::Result<()> {
         one_time: join_settings,
         transient_names: &[],
         read_state: &|| enroll_state(&args.data_dir),
-        ready_timeout: args.enlisting.wait,
+        ready_timeout: args.enroll.wait,
     };
     let outcome = enroll(&plan, &SystemdClient::default(), &mut print_stderr)?;
     if outcome == EnrollOutcome::AlreadyMember {
@@ -231,7 +231,7 @@ mod tests {
         assert_eq!(args.managers, ["m1:7100", "m2:7100"]);
         let expected = [setting("LABEL", "a=b,c=d"), setting("MESH_PORT", "7201")];
         assert_eq!(persistent_settings(&args), expected);
-        assert_eq!(args.enlisting.wait.as_secs(), 90);
+        assert_eq!(args.enroll.wait.as_secs(), 90);
         assert!(check_names(&args).is_ok());
         let ca = CaDigest::from_der(b"");
         assert_eq!(preflight_options(&args, ca).port, 7201);

@@ -1,4 +1,7 @@
 //! Determines why the worker is asked to exit: for a restart, or because its containers stop too.
+//!
+//! The difference matters for volumes that this node uses under a lease and replicates to another node (the *second
+//! copy*).
 
 use std::process::Stdio;
 use std::time::Duration;

@@ -53,6 +53,7 @@ pub(super) enum ControlRequest<Settings> {
     /// Initializes the process; always the first request. An initialized process keeps its settings and returns them.
     Begin {
         settings: Settings,
+        /// Whether a predecessor still listens on the same ports.
         shares: bool,
     },
     /// Sets whether another process may listen on the same ports.

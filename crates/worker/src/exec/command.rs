@@ -1,4 +1,5 @@
-//! Runs one exec command: starts it, relays its input, output and signals, and returns its exit status.
+//! Runs one exec command: starts it, relays its input, output and signals, and returns its exit status. The command
+//! runs in the task's container, or in a *toolbox*, which is a debug container from another image.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -147,12 +148,9 @@ struct ExecControls {
     terminal: Option<ExecTerminal>,
 }
 
-fn terminal_size_from_pb(terminal_size_from_pb: control::TerminalSize) -> TerminalSize {
+fn terminal_size_from_pb(size: control::TerminalSize) -> TerminalSize {
     let cells = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
-    TerminalSize {
-        rows: cells(terminal_size_from_pb.rows),
-        columns: cells(terminal_size_from_pb.columns),
-    }
+    TerminalSize { rows: cells(size.rows), columns: cells(size.columns) }
 }
 
 fn copy_from_pb(copy: control::CopyFiles) -> Option<CopyFiles> {

@@ -24,34 +24,34 @@ pub(super) async fn run(
         Ok(result) => result,
         Err(error) => return Ok(ExecEnded { exit_code: None, reason: error.to_string() }),
     };
-    let exits = node.drivers.network.route_snapshot().await;
+    let routes = node.drivers.network.route_snapshot().await;
     let result = NameTried {
-        addresses: to_pb(&result.addresses, &exits),
-        tasks: to_pb(&result.tasks, &exits),
+        addresses: to_pb(&result.addresses, &routes),
+        tasks: to_pb(&result.tasks, &routes),
     };
     user.send(ToUser::NameTried(result)).await?;
     Ok(ExecEnded { exit_code: Some(0), reason: String::new() })
 }
 
-fn to_pb(probes: &[(Ipv4Addr, ConnectOutcome)], exits: &RouteSnapshot) -> Vec<AddressTried> {
-    let reaction_name = |reaction: &ConnectOutcome| match reaction {
+fn to_pb(probes: &[(Ipv4Addr, ConnectOutcome)], routes: &RouteSnapshot) -> Vec<AddressTried> {
+    let outcome_name = |outcome: &ConnectOutcome| match outcome {
         ConnectOutcome::Accepted => "accepts",
         ConnectOutcome::Refused => "refuses",
         ConnectOutcome::LargePacketsLost => "loses large packets",
         ConnectOutcome::Unreachable => "unreachable",
         ConnectOutcome::TimedOut => "silent",
     };
-    let route_name = |exit| match exit {
+    let route_name = |path| match path {
         Some(EgressPath::Local) => "here",
         Some(EgressPath::Direct) => "direct",
         Some(EgressPath::Tunnel) => "tunnel",
         Some(EgressPath::Encrypted) => "encrypted",
         None => "",
     };
-    let probes = probes.iter().map(|(address, reaction)| AddressTried {
+    let probes = probes.iter().map(|(address, outcome)| AddressTried {
         address: address.to_string(),
-        reaction: reaction_name(reaction).to_owned(),
-        way: route_name(exits.path_to(*address)).to_owned(),
+        reaction: outcome_name(outcome).to_owned(),
+        way: route_name(routes.path_to(*address)).to_owned(),
     });
     probes.collect()
 }

@@ -152,7 +152,9 @@ fn container_spec(
             })
             .collect(),
         options: RuntimeOptions {
+            // The command starts only when the user attaches.
             attended: true,
+            // Share the namespaces of the task's process.
             beside: Some(task_pid),
             cap_add: vec![CAPABILITY.to_owned()],
             ..RuntimeOptions::default()

@@ -1,4 +1,5 @@
-//! The log entries that are sent to a target in one request.
+//! The log entries that are sent to a target in one request. An entry is either a log line or a *loss notice*, which
+//! reports lines that the target will never receive.
 
 use std::sync::Arc;
 

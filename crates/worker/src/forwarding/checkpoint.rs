@@ -29,6 +29,7 @@ pub struct TargetCheckpoint {
     pub gaps: Vec<LogGap>,
     pub sent_lines: u64,
     pub lost_lines: u64,
+    /// Number of losses whose line count is unknown.
     pub uncounted_gaps: u64,
 }
 
@@ -41,6 +42,7 @@ pub struct TaskCursor {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CursorPosition {
+    /// The position in the task's log files.
     pub bookmark: LogBookmark,
     /// The timestamp that the last line was sent with.
     pub unix_nanos: u64,

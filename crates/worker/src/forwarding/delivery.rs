@@ -46,8 +46,8 @@ impl BatchDelivery {
             let end = range.end;
             let result = match client.send(batch, range.clone()).await {
                 Ok(SendOutcome::Accepted) => Ok(()),
-                Ok(SendOutcome::PartlyAccepted { dropped, reason: why }) => {
-                    self.record_dropped(&batch.entries[range], dropped, why);
+                Ok(SendOutcome::PartlyAccepted { dropped, reason }) => {
+                    self.record_dropped(&batch.entries[range], dropped, reason);
                     Ok(())
                 }
                 Ok(SendOutcome::Rejected { is_too_large, .. }) if range.len() > 1 => {
@@ -55,8 +55,8 @@ impl BatchDelivery {
                     ranges.extend(bisect(range));
                     continue;
                 }
-                Ok(SendOutcome::Rejected { reason: why, .. }) => {
-                    self.drop_entry(client, &batch.entries[range.start], why).await
+                Ok(SendOutcome::Rejected { reason, .. }) => {
+                    self.drop_entry(client, &batch.entries[range.start], reason).await
                 }
                 Err(failure) => {
                     self.oversized_len =

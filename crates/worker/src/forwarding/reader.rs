@@ -116,7 +116,7 @@ impl TargetReader {
     }
 
     /// Saves the checkpoint, and deletes retained logs that are fully sent or exceed the limits.
-    pub fn finish_round(&mut self) -> Result<(), CheckpointError> {
+    pub fn save_and_prune(&mut self) -> Result<(), CheckpointError> {
         let retained_dir = retained::root_dir(&self.dir);
         let created = fs::create_dir_all(&retained_dir);
         created
@@ -124,9 +124,9 @@ impl TargetReader {
         self.release_retained_logs();
         // Save before deleting logs. Otherwise, after a crash in between, the checkpoint would refer to missing logs.
         let stored = self.store();
-        let Self { checkpoint: ledger, containers, .. } = self;
+        let Self { checkpoint, containers, .. } = self;
         let mut vanished = Vec::new();
-        ledger.tasks.retain(|task, cursor| {
+        checkpoint.tasks.retain(|task, cursor| {
             // Check the container first: its log is retained before the container is removed.
             if containers.join(task).exists() {
                 return true;
@@ -138,7 +138,7 @@ impl TargetReader {
             }
             retained_dir.join(task).exists()
         });
-        vanished.iter().for_each(|source| ledger.record_loss(source, GapCause::Deleted, None));
+        vanished.iter().for_each(|source| checkpoint.record_loss(source, GapCause::Deleted, None));
         stored
     }
 

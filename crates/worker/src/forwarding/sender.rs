@@ -79,8 +79,8 @@ impl TargetSender {
         let created_at_ms = configs.borrow().created_at_ms;
         let mut reader = run_blocking(move || {
             let mut reader = TargetReader::open(dir, containers, created_at_ms);
-            // Create the target's directory now, for the logs of removed containers. Later rounds report any error.
-            let _ = reader.finish_round();
+            // Create the target's directory now, for the logs of removed containers. The loop below reports any error.
+            let _ = reader.save_and_prune();
             reader
         })
         .await?;
@@ -100,7 +100,7 @@ impl TargetSender {
             })
             .await?;
             let mut delivery = self.deliver(&config, &batch, stop).await?;
-            let next_round = self.schedule_next(&batch, &delivery, started);
+            let next_send = self.schedule_next(&batch, &delivery, started);
             let failure = delivery.failure.take().map(|failure| failure.reason);
             let error = failure.or_else(|| batch.read_error.clone());
             if let Some(refusal) = delivery.last_rejection.take() {
@@ -109,7 +109,7 @@ impl TargetSender {
             let stored;
             (reader, stored) = run_blocking(move || {
                 reader.commit(&batch, &delivery);
-                let stored = reader.finish_round().map_err(|error| error.to_string());
+                let stored = reader.save_and_prune().map_err(|error| error.to_string());
                 (reader, stored)
             })
             .await?;
@@ -118,7 +118,7 @@ impl TargetSender {
                 biased;
                 () = stop.cancelled() => return Ok(()),
                 Ok(()) = configs.changed() => configs.mark_changed(),
-                () = sleep_until(next_round) => {}
+                () = sleep_until(next_send) => {}
             }
         }
     }

@@ -60,7 +60,7 @@ impl RegistryLogins {
     pub fn for_image(&self, reference: &ImageReference) -> Option<RegistryCredentials> {
         let repository = format!("{}/{}", reference.registry(), reference.repository());
         let entries = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        let logins = entries.iter().map(|(scope, auth)| (scope.as_str(), auth));
+        let logins = entries.iter().map(|(prefix, auth)| (prefix.as_str(), auth));
         for_repository(logins, &repository).map(|(_, auth)| auth.clone())
     }
 }

@@ -30,10 +30,11 @@ pub struct IngressRoutes {
 pub struct RoutedService {
     /// The service's proxy config, with an empty task list.
     pub service: ServiceConfig,
+    /// Whether ingress reports the service's in-flight requests, for autoscaling.
     pub reports_load: bool,
 }
 
-/// The fields of a [`cluster_ingress::Config`] other than services and certificates.
+/// The fields of a [`cluster_ingress::ProxyConfig`] other than services and certificates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProxyRules {
@@ -87,7 +88,7 @@ fn service_from_pb(message: pb::RoutedService) -> RoutedService {
     };
     let service = ServiceConfig {
         name: message.service_name,
-        routes: message.routes.into_iter().filter_map(decode).map(route).collect(),
+        routes: message.routes.into_iter().filter_map(decode).map(to_proxy_route).collect(),
         tasks: Vec::new(),
         stream_drain_ms: match message.drain_timeout_ms {
             0 => DEFAULT_STREAM_DRAIN_MS,
@@ -99,7 +100,7 @@ fn service_from_pb(message: pb::RoutedService) -> RoutedService {
 }
 
 /// Converts a route of the cluster model into the proxy's representation.
-fn route(route: model::Route) -> Route {
+fn to_proxy_route(route: model::Route) -> Route {
     Route {
         host: route.host,
         path: route.path,

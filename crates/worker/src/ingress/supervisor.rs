@@ -109,9 +109,9 @@ impl IngressSupervisor {
 
     /// Reads the desired state. Returns `None` if there are routes, but only the managers know them.
     fn next_snapshot(&mut self) -> Option<IngressSnapshot> {
-        let DesiredIngress { generation: number, endpoints, routes } =
+        let DesiredIngress { generation, endpoints, routes } =
             self.desired.borrow_and_update().clone();
-        (self.generation, self.from_manager) = (number, routes.is_some());
+        (self.generation, self.from_manager) = (generation, routes.is_some());
         // Discard the stored routes if they are outdated: an earlier release may have run since they were saved.
         // Version 0 means that the endpoints were lost, which proves nothing about the routes.
         if self.from_manager || (endpoints.version > 0 && !endpoints.serves_routes) {

@@ -2,8 +2,8 @@
 //! read while the task's node is unreachable.
 //!
 //! *Flow*: the managers assign each node a keeper. The [`sender`] connects to the keeper through the mesh, writes
-//! [`PREAMBLE`], and then sends rounds of [`LastLinesMessage`]s. The [`keeper`] acknowledges each round with one byte.
-//! Managers query keepers with ordinary log requests.
+//! [`PREAMBLE`], and then sends batches of [`LastLinesMessage`]s, called *rounds*. The [`keeper`] acknowledges each
+//! round with one byte. Managers query keepers with ordinary log requests.
 //!
 //! *On failure* of a round, and when the keeper changes, the sender resends the last lines of every task.
 

@@ -1,4 +1,5 @@
-//! Executes a log search, in the log files of local tasks or in the last lines stored for another node.
+//! Executes a log search, in the log files of local tasks or in the *last lines*: the recent output of another node's
+//! tasks, which is replicated to this worker.
 //!
 //! The work runs in short steps on blocking threads, and a semaphore limits the concurrent steps on a worker. While a
 //! search waits for a slow reader, it holds no permit and its time budget is not charged.
@@ -303,7 +304,7 @@ impl LogSearch<'_> {
             }
             lines.push(line);
         }
-        if self.response.lines(lines).await { Ok(()) } else { Err(SearchError::ReaderGone) }
+        if self.response.send_lines(lines).await { Ok(()) } else { Err(SearchError::ReaderGone) }
     }
 }
 

@@ -1,5 +1,5 @@
-//! Handles managers' requests about this node's images: resolve, list, load and remove. Each reply is sent over the
-//! session that delivered the request.
+//! Handles managers' requests about this node's images: resolve, list, load and remove. The same request type is also
+//! used to measure volumes and to list backups. Each reply is sent over the session that delivered the request.
 
 use std::io::{self, Read};
 use std::sync::Arc;

@@ -53,12 +53,12 @@ fn next_action(
     jitter: f64,
     is_compliant: bool,
 ) -> RenewalAction {
-    let ClockReadings { local: here, manager: there } = clocks;
+    let ClockReadings { local, manager } = clocks;
     // The certificate expires first by the clock that is ahead. If that is the local clock, it had the same skew when
     // the certificate was issued, so `not_before` is shifted by the skew.
-    let (now, skew) = (here.max(there), here.saturating_sub(there));
+    let (now, skew) = (local.max(manager), local.saturating_sub(manager));
     let due = renew_at(leaf.not_before.saturating_add(skew), leaf.not_after, jitter);
-    if !(leaf.is_valid_at(here) && leaf.is_valid_at(there)) {
+    if !(leaf.is_valid_at(local) && leaf.is_valid_at(manager)) {
         RenewalAction::Recover
     } else if now >= due || !is_compliant {
         RenewalAction::Renew

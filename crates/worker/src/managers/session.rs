@@ -36,7 +36,7 @@ use cluster_identity::{
 use cluster_model::ClusterVersion;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
-use cluster_pb::dispatcher::v1::worker_message::Item as Sent;
+use cluster_pb::dispatcher::v1::worker_message::Item as ToManager;
 use cluster_pb::types::v1::NodeDescription;
 use cluster_wire::Code;
 use cluster_wire::error::code_of;
@@ -95,7 +95,7 @@ pub struct NodeRemovedError;
 pub struct WorkerAgent {
     pub node: Arc<Node>,
     pub supervision: Arc<SupervisorContext>,
-    pub kept_images: Arc<RevisionImages>,
+    pub revision_images: Arc<RevisionImages>,
     pub watchdog: Arc<WatchdogTimer>,
     pub stats: StatsCollector,
     pub tls: TlsIdentity,
@@ -107,7 +107,7 @@ pub struct WorkerAgent {
     pub tasks: TaskSupervisors,
     pub endpoints: Arc<EndpointReconciler>,
     pub scope: Scope,
-    pub programs: Arc<exec::ExecPool>,
+    pub exec_pool: Arc<exec::ExecPool>,
     /// When the current session last received a message, or when it started.
     pub last_received: Instant,
 }
@@ -190,6 +190,7 @@ impl WorkerAgent {
         let knows_image_requests = self.node.drivers.images.store_access().is_some();
         let hello = pb::Hello {
             description,
+            // The digest lets the manager skip assignments that this node already has.
             held: self.table.digest(),
             knows_image_requests,
             understands: ClusterVersion::CURRENT.into(),
@@ -203,7 +204,7 @@ impl WorkerAgent {
                 by_kernel: encryption.by_kernel,
             }),
         };
-        if let Err(end) = outgoing.send(Sent::Hello(hello)) {
+        if let Err(end) = outgoing.send(ToManager::Hello(hello)) {
             return end;
         }
         let mut client =
@@ -236,7 +237,7 @@ impl WorkerAgent {
                 address,
                 scope,
             ),
-            exec: exec::ExecHandler::new(&self.node, tls, address, &self.programs),
+            exec: exec::ExecHandler::new(&self.node, tls, address, &self.exec_pool),
             usage: UsageReporter::new(&self.stats, &self.tls),
         };
         match self.run_message_loop(inbound, outgoing, handlers).await {

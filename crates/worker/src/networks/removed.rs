@@ -33,6 +33,7 @@ pub fn remember_removed(newer: &mut Arc<NetworkTable>, older: &NetworkTable) -> 
         record(&mut removed, entry.clone());
     }
     for (id, service) in &older.services {
+        // `application` is the name of the service's stack.
         let Some(stack) = &service.application else { continue };
         let current = newer.services.get(id).filter(|s| s.application == service.application);
         for membership in &service.networks {

@@ -1,4 +1,5 @@
-//! The layout of the worker's data directory. This module only builds paths.
+//! The layout of the worker's data directory. This module only builds paths. A *part* is one node-local instance of a
+//! volume.
 //!
 //! | path | contents |
 //! | --- | --- |

@@ -192,7 +192,8 @@ pub trait LoadBalancers: Send + Sync {
     async fn close_host_ports(&self, task: &str);
     /// Resolves when this node has no open connection to the task, which may never happen.
     async fn drained(&self, task: &str);
-    /// Resolves when no ingress has an in-flight request to the withdrawn task, which may never happen.
+    /// Resolves when no ingress has an in-flight request to the task, which was removed from the endpoints. This may
+    /// never happen.
     async fn requests_drained(&self, _task: &str) {}
     /// Closes all connections to nodes that were removed from the cluster. Nodes from earlier calls stay removed.
     async fn remove_nodes(&self, _nodes: &HashSet<String>) {}

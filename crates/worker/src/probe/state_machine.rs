@@ -82,7 +82,7 @@ impl ProbeStateMachine {
         };
         let (startup, liveness, readiness) = (None, None, None);
         let mut machine = Self { startup, liveness, readiness, status, reason: None, plan };
-        // A task that is kept while unhealthy may be ready although its check has never passed. It must stay ready.
+        // With `keep_unhealthy`, a task may be ready although its check has never passed. It must stay ready.
         let is_unproven = ready && machine.plan.keep_unhealthy;
         machine.start_main_probes(
             now_ms,

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use cluster_model::TaskId;
 use cluster_model::secrets::FileReference;
-use cluster_model::spec::{ContainerSpec, Mount as WantedMount, MountKind};
+use cluster_model::spec::{ContainerSpec, Mount as SpecMount, MountKind};
 use cluster_runtime::Mount;
 use nix::mount::{MsFlags, mount as mount_at};
 use nix::sys::statfs::statfs;
@@ -78,7 +78,7 @@ pub fn prepare_tmpfs(
     secrets: &SecretStore,
     data: &DataDir,
     assignment: &Assignment,
-    mount: &WantedMount,
+    mount: &SpecMount,
 ) -> Result<Option<PathBuf>, SecretMountError> {
     let container = &assignment.spec.container;
     let file_uses = container.options.files.iter();
@@ -144,10 +144,10 @@ pub fn remove_files(data: &DataDir, task: TaskId) {
 pub(super) fn enclosing_mount<'a>(
     container: &'a ContainerSpec,
     file_use: &FileReference,
-) -> Option<&'a WantedMount> {
+) -> Option<&'a SpecMount> {
     let target = Path::new(&file_use.target);
     let contains_target =
-        |mount: &&WantedMount| file_use.writable && is_within(target, &mount.target);
+        |mount: &&SpecMount| file_use.writable && is_within(target, &mount.target);
     let innermost =
         container.mounts.iter().filter(contains_target).max_by_key(|mount| mount.target.len());
     innermost.filter(|mount| !matches!(mount.kind, MountKind::Bind { .. }))

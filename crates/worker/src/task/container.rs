@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use cluster_image::Image;
 use cluster_model::spec::{
-    ATTACHED_LABEL, ContainerOptions, Mount as WantedMount, MountKind, OPEN_STDIN_LABEL, Resources,
+    ATTACHED_LABEL, ContainerOptions, Mount as SpecMount, MountKind, OPEN_STDIN_LABEL, Resources,
 };
 use cluster_network::dns::hostname;
 use cluster_runtime::{ContainerId, ContainerLimits, ContainerSpec, ImageRoot, Mount};
@@ -25,7 +25,7 @@ use crate::secrets::{self, SecretStore};
 use crate::task::{dns_config, options};
 use crate::volumes;
 
-/// Container labels that the worker reads back after a restart.
+/// Holds the service's name. The worker reads this container label and the following ones back after a restart.
 pub const SERVICE_LABEL: &str = "cluster.service-name";
 pub const SLOT_LABEL: &str = "cluster.slot";
 pub const STOP_SIGNAL_LABEL: &str = "cluster.stop-signal";
@@ -101,6 +101,7 @@ pub fn build(
     spec.limits = limits(assignment.spec.limits, &desired.options);
     spec.log = options::log_rotation(&desired.options);
     spec.options = options::runtime_options(&desired.options)?;
+    // Writable secrets and configs are copied into volumes only after the container is created.
     spec.options.filled_later = desired.options.files.iter().any(|file| file.writable);
     spec.options.attended = desired.labels.contains_key(ATTACHED_LABEL);
     spec.options.open_stdin = desired.labels.contains_key(OPEN_STDIN_LABEL);
@@ -235,7 +236,7 @@ fn user_mount(
     volumes: &LocalVolumes,
     secrets: &SecretStore,
     assignment: &Assignment,
-    desired: &WantedMount,
+    desired: &SpecMount,
 ) -> Result<Mount, ContainerBuildError> {
     let target = PathBuf::from(&desired.target);
     let ro = desired.read_only;

@@ -33,7 +33,7 @@ fn is_disk_full(error: &(dyn Error + 'static)) -> bool {
     let shared = error.downcast_ref::<Arc<io::Error>>().map(AsRef::as_ref);
     shared
         .or(error.downcast_ref::<io::Error>())
-        .is_some_and(|it| it.kind() == io::ErrorKind::StorageFull)
+        .is_some_and(|cause| cause.kind() == io::ErrorKind::StorageFull)
         || error.downcast_ref().is_some_and(cluster_runtime::RuntimeError::is_refused_for_full_disk)
 }
 

@@ -1,4 +1,5 @@
-//! The timeouts of a rollout gate, as a pure function of a task's age and CPU time.
+//! The timeouts of a rollout gate, as a pure function of a task's age and CPU time. A *gate* is the set of conditions,
+//! such as open ports and a passed health check, that a rollout's new task must meet to become ready.
 
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use cluster_model::StatusReport;
 use cluster_model::legacy::messages;
-use cluster_model::task::{StatusConditions, FailureReason};
+use cluster_model::task::{FailureReason, StatusConditions};
 use serde::{Deserialize, Serialize};
 
 use crate::node::atomic_file;
@@ -68,7 +68,7 @@ impl TaskRecord {
 
     /// Loads the record from a task's directory. Returns the default record if the file is missing, corrupt or of a
     /// newer version. A newer version occurs only if the task's directory was copied here, because an older worker
-    /// refuses the whole data directory of a newer one (see `member`).
+    /// refuses the whole data directory of a newer one (see [`crate::managers::member`]).
     pub fn load(dir: &Path) -> Self {
         let path = dir.join(FILE_NAME);
         match atomic_file::read(&path) {

@@ -89,8 +89,8 @@ pub struct TaskSupervisor {
     reported_state: ObservedState,
     /// The container's labels.
     labels: BTreeMap<String, String>,
-    /// References to the volume copies that the container mounts.
-    claims: Vec<MountRef>,
+    /// References to the node-local volume data that the container mounts.
+    mount_refs: Vec<MountRef>,
     docker_socket: Option<DockerSocketGuard>,
     /// Whether the container was already recreated once to let its volumes be resized.
     is_recreated: bool,
@@ -102,6 +102,7 @@ pub struct TaskSupervisor {
     warnings: Option<WarningState>,
     /// Set while the supervisor waits for the container to listen on a port.
     listener_wait: Option<ListenerWait>,
+    /// The rollout's conditions for readiness, which the supervisor is enforcing.
     gate: Option<PendingGate>,
     /// The end of the monitor time, during which a crash counts against the task's rollout.
     monitored_until: Option<Instant>,
@@ -154,7 +155,7 @@ impl TaskSupervisor {
             stop_deadline: None,
             reported_state: ObservedState::Assigned,
             labels: BTreeMap::new(),
-            claims: Vec::new(),
+            mount_refs: Vec::new(),
             docker_socket: None,
             is_recreated: false,
             probe_runner: None,

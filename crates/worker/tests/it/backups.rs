@@ -1,4 +1,7 @@
 //! Tests backups and restores with real restic, real file systems, and dumps in real containers.
+//!
+//! A *copy* is a volume's data on one node, and its *epoch* distinguishes it from other copies of the same data. A
+//! *second copy* is a replica. A *ticket* is the ID of one backup or restore operation.
 
 mod isolation;
 mod locks;
@@ -58,9 +61,9 @@ impl BackupFixture {
     }
 
     /// Mounts a volume copy as for a task, and returns its data directory.
-    fn open_copy(&self, epoch: u64, form: StorageFormat) -> PathBuf {
+    fn open_copy(&self, epoch: u64, format: StorageFormat) -> PathBuf {
         let claim = self.volumes.mount_refs.acquire(self.copy_path(epoch), 0);
-        let data = image_files::open(&self.volumes.node.file_systems, &claim, form).unwrap();
+        let data = image_files::open(&self.volumes.node.file_systems, &claim, format).unwrap();
         image_files::ensure_data_dir(&data).unwrap();
         data
     }
@@ -131,9 +134,9 @@ impl BackupFixture {
     }
 }
 
-fn stored_copy(epoch: u64, form: StorageFormat) -> Option<pb::StoredCopy> {
+fn stored_copy(epoch: u64, format: StorageFormat) -> Option<pb::StoredCopy> {
     let copy = pb::PartCopy { volume: "db".into(), volume_id: 1, part: "1".into(), epoch };
-    Some(pb::StoredCopy { copy: Some(copy), size_bytes: form.size_bytes, btrfs: form.btrfs })
+    Some(pb::StoredCopy { copy: Some(copy), size_bytes: format.size_bytes, btrfs: format.btrfs })
 }
 
 async fn wait_until(condition: impl Fn() -> bool) {
@@ -173,14 +176,14 @@ fn snapshot_restores_once_into_every_kind_of_copy() {
         );
         assert!(!secondary.data().exists(), "the backup must not promote the second copy");
 
-        for (epoch, form) in [(2, DIRECTORY), (3, EXT4), (4, BTRFS)] {
-            fs::write(backups.open_copy(epoch, form).join("of an earlier try"), "").unwrap();
+        for (epoch, format) in [(2, DIRECTORY), (3, EXT4), (4, BTRFS)] {
+            fs::write(backups.open_copy(epoch, format).join("of an earlier try"), "").unwrap();
             let restored = backups
-                .run_work(backups.restore_work(epoch, stored_copy(epoch, form), ["", ""]))
+                .run_work(backups.restore_work(epoch, stored_copy(epoch, format), ["", ""]))
                 .await;
             assert_eq!(restored.error, "");
-            let data = backups.open_copy(epoch, form);
-            assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "{form:?}");
+            let data = backups.open_copy(epoch, format);
+            assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "{format:?}");
             assert_eq!(fs::read(data.join("file")).unwrap(), b"rows");
             assert_eq!(data.metadata().unwrap().uid(), 70);
         }

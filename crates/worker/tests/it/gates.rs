@@ -1,4 +1,5 @@
-//! Tests rollout gates on a simulated host.
+//! Tests rollout gates on a simulated host. A *gate* is the set of conditions, such as open ports and a passed health
+//! check, that a rollout's new task must meet to become ready.
 
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::types::v1 as types;

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Says;
-use cluster_pb::dispatcher::v1::worker_message::Item as Told;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
+use cluster_pb::dispatcher::v1::worker_message::Item as FromWorker;
 use cluster_pb::types::v1 as types;
 use cluster_runtime::{ContainerState, Runtime, ScriptedExec};
 use cluster_worker::node::simulated::CLOSED_PORT;
@@ -142,7 +142,7 @@ async fn drain_ends_when_connections_close_or_container_exits() {
         host.balancers.set_busy(&id(number), true);
     }
     session.assign(11, false, tasks("shutdown", 11)).await;
-    session.send(Says::Withdrawn(pb::Withdrawn { version: 11 })).await;
+    session.send(ToWorker::Withdrawn(pb::Withdrawn { version: 11 })).await;
     let first = id(1);
     let early = session.await_state_unacked(&first, "shutdown");
     assert!(tokio::time::timeout(Duration::from_millis(800), early).await.is_err());
@@ -246,7 +246,7 @@ async fn unwritable_assignments_block_task_starts_and_stops() {
     assert!(lost.error.contains("its assignments cannot be written down: "), "{lost:?}");
     let heartbeat_error = |expected: &'static str| {
         move |message| match message {
-            Told::Heartbeat(beat) if beat.trouble.contains(expected) => Some(beat.trouble),
+            FromWorker::Heartbeat(beat) if beat.trouble.contains(expected) => Some(beat.trouble),
             _ => None,
         }
     };
@@ -262,7 +262,7 @@ async fn unwritable_assignments_block_task_starts_and_stops() {
     session.await_state(&id(1), "shutdown").await;
     session
         .expect_message(|message| {
-            matches!(message, Told::Heartbeat(beat) if beat.trouble.is_empty()).then_some(())
+            matches!(message, FromWorker::Heartbeat(beat) if beat.trouble.is_empty()).then_some(())
         })
         .await;
     assert!(file.is_file(), "the assignments were applied before they were persisted");

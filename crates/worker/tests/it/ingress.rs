@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use cluster_network::mesh::TaskStream;
 use cluster_network::{Backend, Endpoints, RoutedPort};
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Says;
-use cluster_pb::dispatcher::v1::worker_message::Item as Told;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
+use cluster_pb::dispatcher::v1::worker_message::Item as FromWorker;
 use cluster_pb::types::v1 as types;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -45,7 +45,7 @@ async fn wait_for_ingress_error(
         return latest;
     }
     let pick = |message| match message {
-        Told::IngressStatus(status) if predicate(&status.trouble) => Some(status.trouble),
+        FromWorker::IngressStatus(status) if predicate(&status.trouble) => Some(status.trouble),
         _ => None,
     };
     session.expect_message(pick).await
@@ -288,7 +288,7 @@ fn webhooks_load_reports_and_access_log_reach_manager() {
 
         let (request_id, route) = ("r".to_owned(), ROUTE_HOST.to_owned());
         let follow = pb::LogRequest { request_id, route, follow: true, ..Default::default() };
-        session.send(Says::LogRequest(follow)).await;
+        session.send(ToWorker::LogRequest(follow)).await;
         fixture.manager.await_log_lines(1).await;
         assert_hello(http_request(HTTP_ADDRESS, "GET /later").await);
         let line =
@@ -298,7 +298,7 @@ fn webhooks_load_reports_and_access_log_reach_manager() {
         let hanging = [(); 3].map(|()| tokio::spawn(http_request(HTTP_ADDRESS, "GET /hang")));
         let has_load = |count| {
             move |message| {
-                matches!(message, Told::Load(load) if load.requests.get("s1").copied() == count)
+                matches!(message, FromWorker::Load(load) if load.requests.get("s1").copied() == count)
                     .then_some(())
             }
         };
@@ -343,7 +343,7 @@ fn route_defaults_to_image_port_and_requests_delay_stop() {
         let mut request = TaskStream::connect(&host.tasks_socket(), &id(1), 0).await.unwrap();
 
         let withdrawn = pb::Assignment { desired_state: "shutdown".into(), withdrawn: 1, ..task };
-        session.send(Says::Withdrawn(pb::Withdrawn { version: 1 })).await;
+        session.send(ToWorker::Withdrawn(pb::Withdrawn { version: 1 })).await;
         session.assign(11, true, vec![withdrawn]).await;
         let early =
             timeout(Duration::from_millis(1200), session.await_state(&id(1), "shutdown")).await;

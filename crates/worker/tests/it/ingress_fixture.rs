@@ -12,7 +12,7 @@ use cluster_identity::{DEFAULT_VALIDITY, Role, TlsIdentity};
 use cluster_network::mesh::{IdentityTls, Mesh, MeshConfig};
 use cluster_network::{Backend, Endpoints, RoutedPort};
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Says;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_pb::types::v1 as types;
 use nix::sched::{CloneFlags, unshare};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -154,7 +154,9 @@ impl IngressFixture {
     /// Sends the endpoints and waits until the worker has acknowledged them.
     pub async fn send_endpoints(&mut self, session: &mut MockSession, endpoints: pb::Endpoints) {
         self.version += 1;
-        session.send(Says::Endpoints(pb::Endpoints { version: self.version, ..endpoints })).await;
+        session
+            .send(ToWorker::Endpoints(pb::Endpoints { version: self.version, ..endpoints }))
+            .await;
         session.await_endpoints_ack(self.version).await;
     }
 

@@ -1,13 +1,14 @@
-//! Tests tasks whose volume has a lease. The tests simulate elapsed time by backdating the lease file, from which a
-//! restarted worker resumes.
+//! Tests tasks whose volume has a lease, which stops them before the volume's replica on another node (its *second
+//! copy*) takes over. The tests simulate elapsed time by backdating the lease file, from which a restarted worker
+//! resumes.
 
 use std::path::PathBuf;
 
 use cluster_daemon::Scope;
 use cluster_model::volume::copies::{LEASE_KILL_MS, LEASE_STOP_MS};
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Says;
-use cluster_pb::dispatcher::v1::worker_message::Item as Told;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
+use cluster_pb::dispatcher::v1::worker_message::Item as FromWorker;
 use cluster_runtime::lease;
 
 use crate::mock_manager::{MockManager, MockSession};
@@ -23,9 +24,9 @@ fn database_task() -> pb::Assignment {
     pb::Assignment { volumes: vec![volume], ..task(1, "running") }
 }
 
-fn replication_work(leased: bool) -> Says {
+fn replication_work(leased: bool) -> ToWorker {
     let ship = vec![pb::ShipPart { from: part_copy(), leased, ..Default::default() }];
-    Says::VolumeWork(pb::VolumeWork { ship, ..Default::default() })
+    ToWorker::VolumeWork(pb::VolumeWork { ship, ..Default::default() })
 }
 
 fn lease_file(host: &SimulatedHost) -> PathBuf {
@@ -44,7 +45,9 @@ async fn with_lease_age(age_ms: u64) -> (MockManager, SimulatedHost) {
     assert!(!lease_file(&host).exists());
     session.send(replication_work(true)).await;
     while !lease_file(&host).exists() {
-        session.expect_message(|message| matches!(message, Told::Heartbeat(_)).then_some(())).await;
+        session
+            .expect_message(|message| matches!(message, FromWorker::Heartbeat(_)).then_some(()))
+            .await;
     }
     manager.set_heartbeat_acks(false);
     host.stop_worker(scope).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use cluster_identity::net::NetTransport;
 use cluster_identity::{Identity, KeyAndCsr, Role, TlsIdentity, now_unix};
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Says;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_wire::{ApiError, Code};
 use cluster_worker::managers::join;
 
@@ -108,7 +108,7 @@ async fn certificate_renewal_follows_the_managers_clock() {
     session.await_state(&id(1), "running").await;
     assert_eq!(host.tls.leaf().not_after, before);
     let now_ms = (now_unix() + 7_100) * 1000;
-    session.send(Says::Welcome(pb::Welcome { now_ms, ..Default::default() })).await;
+    session.send(ToWorker::Welcome(pb::Welcome { now_ms, ..Default::default() })).await;
     wait_for_renewal(&host.tls, before).await;
     host.stop_worker(scope).await;
 }
@@ -139,7 +139,7 @@ async fn ca_rotation_is_confirmed_while_tasks_keep_running() {
     session.await_state(&id(1), "running").await;
     let before = host.tls.identity().ca_digests();
     let trust = manager.rotate_ca();
-    session.send(Says::Trust(trust.clone())).await;
+    session.send(ToWorker::Trust(trust.clone())).await;
     let confirmed = async {
         while manager.confirmed_cas().is_empty() {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -158,7 +158,7 @@ async fn ca_rotation_is_confirmed_while_tasks_keep_running() {
     );
     // A removed node is denied from then on.
     let revoked = vec!["00000000000w7".to_owned()];
-    session.send(Says::Trust(pb::Trust { revoked, confirm: false, ..trust })).await;
+    session.send(ToWorker::Trust(pb::Trust { revoked, confirm: false, ..trust })).await;
     let denied = async {
         while !host.tls.is_denied("00000000000w7") {
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -13,8 +13,8 @@ use cluster_identity::{
 use cluster_pb::ca::v1 as ca;
 use cluster_pb::control::v1::ExecRequest;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Says;
-use cluster_pb::dispatcher::v1::worker_message::Item as Told;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
+use cluster_pb::dispatcher::v1::worker_message::Item as FromWorker;
 use cluster_wire::{ApiError, Code};
 use futures::{Stream, StreamExt};
 use tokio::net::TcpListener;
@@ -28,7 +28,7 @@ pub const CLUSTER_ID: &str = "0000000000001";
 
 /// The manager's side of one worker session.
 pub struct MockSession {
-    pub from_worker: mpsc::Receiver<Told>,
+    pub from_worker: mpsc::Receiver<FromWorker>,
     to_worker: mpsc::Sender<Result<pb::ManagerMessage, Status>>,
     assignment_sequence: u64,
     pub term: u64,
@@ -41,7 +41,7 @@ pub struct MockSession {
 }
 
 impl MockSession {
-    pub async fn send(&self, item: Says) {
+    pub async fn send(&self, item: ToWorker) {
         self.to_worker.send(Ok(pb::ManagerMessage { item: Some(item) })).await.unwrap();
     }
 
@@ -51,11 +51,11 @@ impl MockSession {
     }
 
     /// Waits for the first message for which `pick` returns a value, and discards the messages before it.
-    pub async fn expect_message<T>(&mut self, mut pick: impl FnMut(Told) -> Option<T>) -> T {
+    pub async fn expect_message<T>(&mut self, mut pick: impl FnMut(FromWorker) -> Option<T>) -> T {
         let next = async {
             loop {
                 let message = self.from_worker.recv().await.expect("the worker closed the session");
-                if let Told::IngressStatus(status) = &message {
+                if let FromWorker::IngressStatus(status) = &message {
                     self.ingress_error = Some(status.trouble.clone());
                 }
                 if let Some(value) = pick(message) {
@@ -87,7 +87,7 @@ impl MockSession {
         loop {
             if acknowledge && self.unacked_sequence > 0 {
                 let sequence = std::mem::take(&mut self.unacked_sequence);
-                self.send(Says::Reported(pb::Reported { sequence })).await;
+                self.send(ToWorker::Reported(pb::Reported { sequence })).await;
             }
             let is_match =
                 |report: &pb::TaskReport| report.task_id == task && report.state == state;
@@ -96,7 +96,7 @@ impl MockSession {
             }
             let batch = self
                 .expect_message(|message| match message {
-                    Told::Report(report) => Some(report),
+                    FromWorker::Report(report) => Some(report),
                     _ => None,
                 })
                 .await;
@@ -107,7 +107,7 @@ impl MockSession {
 
     pub async fn await_endpoints_ack(&mut self, version: u64) {
         self.expect_message(|message| match message {
-            Told::Acknowledge(ack) if ack.endpoints_version >= version => Some(()),
+            FromWorker::Acknowledge(ack) if ack.endpoints_version >= version => Some(()),
             _ => None,
         })
         .await
@@ -135,7 +135,7 @@ impl MockSession {
             removed,
             ..Default::default()
         };
-        self.send(Says::Assignments(message)).await;
+        self.send(ToWorker::Assignments(message)).await;
     }
 
     /// Confirms the assignments that the worker already holds, instead of sending a full set.
@@ -149,7 +149,7 @@ impl MockSession {
             as_held: true,
             ..Default::default()
         };
-        self.send(Says::Assignments(message)).await;
+        self.send(ToWorker::Assignments(message)).await;
     }
 
     /// Waits until the worker has closed the session.
@@ -258,12 +258,12 @@ impl MockManager {
         let mut session = next.await.expect("timed out waiting for a session").unwrap();
         let hello = session
             .expect_message(|message| match message {
-                Told::Hello(hello) => Some(hello),
+                FromWorker::Hello(hello) => Some(hello),
                 other => panic!("hello is not first: {other:?}"),
             })
             .await;
         session
-            .send(Says::Welcome(pb::Welcome {
+            .send(ToWorker::Welcome(pb::Welcome {
                 heartbeat_period_ms: 100,
                 lease_ms: 300,
                 node_name: "w".into(),
@@ -370,12 +370,13 @@ impl pb::dispatcher_server::Dispatcher for MockService {
         let shared = self.0.clone();
         tokio::spawn(async move {
             while let Some(Ok(message)) = inbound.next().await {
-                if let Some(Told::Heartbeat(beat)) = &message.item
+                if let Some(FromWorker::Heartbeat(beat)) = &message.item
                     && shared.acks_heartbeats.load(Ordering::SeqCst)
                 {
                     let ack = pb::Heard { sequence: beat.sequence };
-                    let _ =
-                        replies.send(Ok(pb::ManagerMessage { item: Some(Says::Heard(ack)) })).await;
+                    let _ = replies
+                        .send(Ok(pb::ManagerMessage { item: Some(ToWorker::Heard(ack)) }))
+                        .await;
                 }
                 if let Some(item) = message.item
                     && inbox.send(item).await.is_err()

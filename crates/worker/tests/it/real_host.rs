@@ -35,6 +35,7 @@ pub struct RealHost {
     pub runtime: Arc<dyn Runtime>,
     pub image: Arc<BusyboxImages>,
     pub mesh: Mesh,
+    /// The runtime's test environment, which provides the image and removes the containers afterwards.
     bench: Arc<EmbeddedBench>,
     dir: tempfile::TempDir,
     drivers: NodeDrivers,

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use cluster_model::TaskId;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Says;
-use cluster_pb::dispatcher::v1::worker_message::Item as Told;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
+use cluster_pb::dispatcher::v1::worker_message::Item as FromWorker;
 use cluster_pb::types::v1 as types;
 use cluster_runtime::{ContainerState, Runtime, SimulationScript};
 use cluster_wire::assignment_state::{self, AssignmentState};
@@ -35,7 +35,9 @@ async fn task_runs_withdraws_stops_and_is_removed() {
         host.balancers.local_tasks().contains_key(&id(1)),
         "the mesh knows the task before it is reported"
     );
-    session.expect_message(|message| matches!(message, Told::Heartbeat(_)).then_some(())).await;
+    session
+        .expect_message(|message| matches!(message, FromWorker::Heartbeat(_)).then_some(()))
+        .await;
 
     let mut stop = task(1, "shutdown");
     stop.spec = None;
@@ -48,7 +50,7 @@ async fn task_runs_withdraws_stops_and_is_removed() {
         session.await_state_unacked(&first, "shutdown"),
     );
     assert!(early.await.is_err(), "the task stopped before it was withdrawn");
-    session.send(Says::Withdrawn(pb::Withdrawn { version: 11 })).await;
+    session.send(ToWorker::Withdrawn(pb::Withdrawn { version: 11 })).await;
     let report = session.await_state(&id(1), "shutdown").await;
     assert_eq!(report.exit_code, Some(143));
     host.await_containers(&[&id(1)]).await;
@@ -183,7 +185,7 @@ async fn stale_assignments_are_rejected_without_effect() {
     session.assign(10, true, vec![task(1, "running")]).await;
     // A gap in the sequence numbers also closes the session.
     session
-        .send(Says::Assignments(pb::Assignments {
+        .send(ToWorker::Assignments(pb::Assignments {
             version: 11,
             term: 1,
             sequence: 3,
@@ -272,7 +274,9 @@ async fn unknown_containers_are_removed_after_first_full_set() {
 
     let scope = host.start_worker(&[manager.address()]).await;
     let (mut session, _) = manager.accept_session().await;
-    session.expect_message(|message| matches!(message, Told::Heartbeat(_)).then_some(())).await;
+    session
+        .expect_message(|message| matches!(message, FromWorker::Heartbeat(_)).then_some(()))
+        .await;
     assert_eq!(host.containers().await, [id(1)]);
     session.assign(11, true, vec![]).await;
     host.await_containers(&[]).await;
@@ -325,11 +329,11 @@ async fn endpoints_reach_the_balancers_and_are_acknowledged() {
     };
     let full =
         pb::Endpoints { version: 7, full: true, services: vec![service], ..Default::default() };
-    session.send(Says::Endpoints(full)).await;
+    session.send(ToWorker::Endpoints(full)).await;
     session.await_endpoints_ack(7).await;
     assert_eq!(host.balancers.endpoints().ports[0].backends[0].target_port, 8080);
     let gone = pb::Endpoints { version: 8, gone: vec![id(900)], ..Default::default() };
-    session.send(Says::Endpoints(gone)).await;
+    session.send(ToWorker::Endpoints(gone)).await;
     session.await_endpoints_ack(8).await;
     assert!(host.balancers.endpoints().ports.is_empty());
     drop(session);
@@ -370,7 +374,7 @@ async fn logs_are_sent_to_the_requesting_manager() {
         follow: false,
         ..Default::default()
     };
-    session.send(Says::LogRequest(request)).await;
+    session.send(ToWorker::LogRequest(request)).await;
     let lines = manager.await_log_lines(1).await;
     assert!(lines.iter().all(|line| line.task_id == id(1) && line.unix_nanos > 0));
     host.stop_worker(scope).await;

@@ -162,7 +162,7 @@ impl LocalMount<'_, '_> {
     }
 
     fn add_data_dir(&mut self, path: &str, dir: DataDir, mut files: Vec<LocalFile>) {
-        // A file that is too large for a config reached the existing volume through an import.
+        // Skip files that are too large for a config if the volume exists: an import has already copied them into it.
         files.retain(|file| !dir.exists || file.content.len() <= FileKind::Config.bytes_max());
         if !dir.exists && files.is_empty() {
             self.notice(VOLUME_NOTICE);

@@ -35,7 +35,7 @@ pub fn select_routes(
     }
     candidates.sort_by_key(|candidate| Reverse(candidate.priority));
     reject_overlaps(&mut candidates);
-    // Withholding comes second, so that a candidate that is rejected anyway reports its own reason.
+    // Apply `withheld` after the overlap check, so that a candidate that is rejected anyway reports the overlap.
     for candidate in candidates.iter_mut().filter(|candidate| candidate.route.is_ok()) {
         if let Some(reason) = candidate.target.and_then(withheld) {
             candidate.route = Err(candidate.rule.notice(reason));
@@ -43,10 +43,10 @@ pub fn select_routes(
     }
     reject_overlaps(&mut candidates);
     let mut routes: Vec<(usize, pb::Route)> = Vec::new();
-    for RouteCandidate { matcher: on, rule, target, route, .. } in candidates {
+    for RouteCandidate { matcher, rule, target, route, .. } in candidates {
         match route.map(|route| target.map(|target| (target, route))) {
             Ok(Some(route)) if !routes.contains(&route) => {
-                if !on.prefix.ends_with('/') {
+                if !matcher.prefix.ends_with('/') {
                     notices
                         .push(rule.notice("a route's path is whole segments: /api is not /apis"));
                 }
@@ -54,7 +54,8 @@ pub fn select_routes(
             }
             Ok(_) => {}
             Err(notice) => {
-                let url = excerpt(&format!("{}{}", on.host, on.prefix.trim_end_matches('/')));
+                let url =
+                    excerpt(&format!("{}{}", matcher.host, matcher.prefix.trim_end_matches('/')));
                 notices.push(no_route_notice(&url, notice));
             }
         }

@@ -115,8 +115,12 @@ impl TraefikRouter<'_> {
             return first
                 .map_or(Ok(Vec::new()), |label| Err(label.notice("the router has no rule")));
         };
-        let EntrySettings { scheme, middlewares: mut protections, redirects, restriction: guard } =
-            self.entry_settings(rule)?;
+        let EntrySettings {
+            scheme,
+            middlewares: mut protections,
+            redirects,
+            restriction: entry_restriction,
+        } = self.entry_settings(rule)?;
         let referrer = self.get("middlewares").unwrap_or(rule);
         protections.extend(
             self.get("middlewares").into_iter().flat_map(TraefikLabel::list).map(str::to_owned),
@@ -125,7 +129,7 @@ impl TraefikRouter<'_> {
         let chain_result =
             protections.iter().try_for_each(|name| chain.add(name, referrer, self.services));
         let restriction =
-            guard.map(|reason| rule.notice(format!("the file's own Traefik {reason}")));
+            entry_restriction.map(|reason| rule.notice(format!("the file's own Traefik {reason}")));
         let unsupported = self.find_unsupported(rule).or(restriction);
         protections.extend(unsupported.iter().map(|notice| notice.location.clone()));
         let target = self.resolve_target(rule, &mut chain.route);

@@ -206,8 +206,11 @@ mod tests {
     use super::*;
 
     fn parse_and_format(text: &str) -> String {
-        let describe = |RuleAlternative { host, prefix, unsupported: beyond }| {
-            format!("{host}{prefix}{}", beyond.map(|name| format!("[{name}]")).unwrap_or_default())
+        let describe = |RuleAlternative { host, prefix, unsupported }| {
+            format!(
+                "{host}{prefix}{}",
+                unsupported.map(|name| format!("[{name}]")).unwrap_or_default()
+            )
         };
         parse(text).unwrap().into_iter().map(describe).collect::<Vec<_>>().join(" ")
     }

@@ -1,4 +1,5 @@
-//! Rewrites Traefik 1 labels to the syntax of Traefik 2 and 3.
+//! Rewrites Traefik 1 labels to the syntax of Traefik 2 and 3. A segment is a named group of Traefik 1 labels, as in
+//! `traefik.SEGMENT.port`.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! `alert ls`
+//! `alert ls`: lists the alert targets and the open troubles (alert conditions).
 
 use cluster_client::Error;
 use cluster_client::view::{AlertTargetView, AlertsView};

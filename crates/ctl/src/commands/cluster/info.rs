@@ -1,4 +1,5 @@
-//! `cluster info`
+//! `cluster info`: shows the cluster's settings, managers and warnings. A *spare* is a non-voting manager that can
+//! replace a dead one.
 
 use cluster_client::view::{ClusterView, DataView, IngressView};
 use cluster_client::{Client, Error};
@@ -20,7 +21,7 @@ use crate::text::{ago, format_rfc3339};
 #[derive(Debug, clap::Args)]
 pub struct ClusterInfoArgs {
     #[command(flatten)]
-    focus: DockerInspectArgs,
+    docker: DockerInspectArgs,
 
     #[command(flatten)]
     show: OutputArgs,
@@ -41,7 +42,7 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     if args.show.quiet {
         return invocation.printer.data(&view.id);
     }
-    // Users run this command to find out whether their managers are too old.
+    // Skip the requests that older managers lack: this command must work with them, because it shows their version.
     if client.knows_routes() {
         let request = GetIngressSettingsRequest { stale: args.show.stale };
         view.ingress = client.get_ingress_settings(request).await?.into();
@@ -60,8 +61,8 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
             Err(error) => return Err(error),
         }
     }
-    if let Some(shape) = args.focus.custom_format() {
-        return invocation.printer.formatted_object(&docker::info_object(&view), shape);
+    if let Some(format) = args.docker.custom_format() {
+        return invocation.printer.formatted_object(&docker::info_object(&view), format);
     }
     if args.show.output == OutputFormat::Json {
         return invocation.printer.json(&ClusterInfo { view, warning_details });

@@ -100,8 +100,8 @@ impl RemoteContainer {
 
     /// Runs `action` in the container, connected to `local`. Returns the warnings of a successful copy.
     pub async fn copy(&mut self, action: Action, local: LocalEndpoint) -> Result<String, Error> {
-        let LocalEndpoint { input, output, thread: work } = local;
-        let copies_files = work.is_some();
+        let LocalEndpoint { input, output, thread } = local;
+        let copies_files = thread.is_some();
         let copy = Some(CopyFiles { action: Some(action) });
         let start = ExecStart {
             target: self.target.clone(),
@@ -126,7 +126,7 @@ impl RemoteContainer {
             streams.attach(requests, responses),
             stderr_reader.read_to_string(&mut stderr)
         );
-        let local_result = match work.map(JoinHandle::join) {
+        let local_result = match thread.map(JoinHandle::join) {
             Some(Ok(Err(error))) => Err(Error::caused(&error)),
             Some(Err(_)) => Err(Error::refused("copying was interrupted")),
             Some(Ok(Ok(skipped @ 1..))) => Ok(cluster_copy::skipped_files_notice(skipped)),

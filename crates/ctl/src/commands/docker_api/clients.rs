@@ -94,7 +94,7 @@ fn failure(error: Error) -> ApiError {
     ApiError::new(code, message)
 }
 
-/// Wraps a response stream, which keeps its client for exclusive use. A few unread streams, as with `docker logs |
+/// Wraps a response stream, which takes exclusive ownership of its client. A few unread streams, as with `docker logs |
 /// less`, fill the flow-control window of their connection and would block all other requests on it.
 fn streamed<T: Send + 'static>(client: Client, responses: Streaming<T>) -> RpcStream<T> {
     let to_failure = move |status: tonic::Status| {

@@ -69,27 +69,19 @@ impl ExecStreams {
         responses: Streaming<ExecResponse>,
     ) -> Result<ExecEnded, Error> {
         let credit = Arc::new(Semaphore::new(0));
-        let Self {
-            input,
-            output,
-            errors,
-            terminal,
-            raw_mode: keys,
-            local_signals: own_signals,
-            transferred: passed,
-        } = self;
-        let signals = forward_signals(&requests, own_signals)?;
+        let Self { input, output, errors, terminal, raw_mode, local_signals, transferred } = self;
+        let signals = forward_signals(&requests, local_signals)?;
         let resizes = forward_resizes(terminal, &requests)?;
         tokio::select! {
-            ended = receive_output(responses, &credit, output, errors, keys, &passed) => ended,
-            signal = signals => Err(if own_signals {
+            ended = receive_output(responses, &credit, output, errors, raw_mode, &transferred) => ended,
+            signal = signals => Err(if local_signals {
                 Error::interrupted(signal)
             } else {
                 Error::refused(format!(
                     "the program did not stop after {MAX_STOP_SIGNALS} signals (last: {signal}); it is killed"
                 ))
             }),
-            never = send_input(input, &credit, &requests, &passed) => match never {},
+            never = send_input(input, &credit, &requests, &transferred) => match never {},
             never = resizes => match never {},
         }
     }

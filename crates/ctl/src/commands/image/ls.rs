@@ -31,7 +31,7 @@ pub struct ImageLsArgs {
     no_trunc: bool,
 
     #[command(flatten)]
-    choice: DockerListArgs,
+    docker: DockerListArgs,
 }
 
 /// Number of hex digits in a shortened digest, as in Docker.
@@ -109,7 +109,7 @@ pub async fn run(args: &ImageLsArgs, invocation: &mut Invocation) -> Result<(), 
         }
     }
     let mut rows: Vec<ImageView> = images.into_values().collect();
-    apply_filters(&mut rows, &args.choice.filter, FILTER_KEYS)?;
+    apply_filters(&mut rows, &args.docker.filter, FILTER_KEYS)?;
     let printer = &mut invocation.printer;
     if args.quiet {
         rows.iter().try_for_each(|row| printer.data(&row.name))?;
@@ -133,7 +133,7 @@ pub async fn run(args: &ImageLsArgs, invocation: &mut Invocation) -> Result<(), 
             table.row([name, digest, format_bytes(row.size_bytes), row.nodes.join(", ")]);
             fields.into_iter().for_each(|(name, value)| table.field(name, value));
         }
-        printer.formatted_table(&table, args.choice.format.as_ref())?;
+        printer.formatted_table(&table, args.docker.format.as_ref())?;
     }
     report_skipped_workers(invocation, args.node.as_deref()).await;
     let failed = nodes.iter().filter(|node| !node.error.is_empty());

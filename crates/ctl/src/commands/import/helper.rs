@@ -47,6 +47,7 @@ pub fn hidden_main() -> Option<i32> {
     ))
 }
 
+/// Mirrors `from` into `to`. Files in `to` that changed within `age_ms` are backed up, unless `age_ms` is `OVERWRITE`.
 fn copy_back(
     from: &Path,
     to: &Path,

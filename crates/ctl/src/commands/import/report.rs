@@ -1,5 +1,5 @@
 //! `import docker` without `--go`: inspects Docker, writes the Compose files, and validates them as `stack deploy`
-//! would.
+//! would. An *application* is a Swarm stack, a Compose project, or a standalone service or container.
 
 mod view;
 

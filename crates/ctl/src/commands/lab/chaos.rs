@@ -1,5 +1,7 @@
 //! `lab chaos`: selects the lab and executes `cluster-chaos`. That is a separate binary, so that hosts that only
 //! operate a cluster do not need it.
+//!
+//! A *lab* is a test cluster on this host.
 
 use std::env;
 use std::ffi::OsStr;
@@ -36,7 +38,7 @@ pub struct LabChaosArgs {
     image: String,
 
     #[command(flatten)]
-    which: LabSelector,
+    lab: LabSelector,
 }
 
 fn parse_minutes(text: &str) -> Result<f64, String> {
@@ -47,7 +49,7 @@ fn parse_minutes(text: &str) -> Result<f64, String> {
 }
 
 pub fn run(args: &LabChaosArgs, invocation: &mut Invocation) -> Result<i32, Error> {
-    let lab = args.which.open(invocation)?;
+    let lab = args.lab.open(invocation)?;
     let exe = env::current_exe().unwrap_or_default();
     let mut command =
         build_command(args, lab.name(), &find_binary(&exe, env::var_os("PATH").as_deref()));

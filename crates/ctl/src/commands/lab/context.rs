@@ -1,4 +1,4 @@
-//! Maintains the current user's contexts that point to a lab.
+//! Maintains the current user's contexts that point to a lab (a test cluster on this host).
 
 use cluster_client::Error;
 use cluster_client::contexts::{self, ADMIN_FILE, Store};

@@ -9,11 +9,11 @@ use crate::invocation::Invocation;
 #[derive(Debug, clap::Args)]
 pub struct LabDownArgs {
     #[command(flatten)]
-    which: LabSelector,
+    lab: LabSelector,
 }
 
 pub fn run(args: &LabDownArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let name = args.which.name(invocation)?;
+    let name = args.lab.name(invocation)?;
     let base = default_base();
     let lab = Lab::open(&name);
     let cluster = lab.as_ref().ok().and_then(|lab| contexts::load(&lab.context_file()).ok());

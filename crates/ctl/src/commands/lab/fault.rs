@@ -14,7 +14,7 @@ pub struct LabFaultArgs {
     nodes: Vec<String>,
 
     #[command(flatten)]
-    which: LabSelector,
+    lab: LabSelector,
 }
 
 #[derive(Debug, clap::Args)]
@@ -47,7 +47,7 @@ pub fn run(
     invocation: &mut Invocation,
     action: impl Fn(&Lab, &str) -> cluster_lab::Result<()>,
 ) -> Result<(), Error> {
-    let lab = args.which.open(invocation)?;
+    let lab = args.lab.open(invocation)?;
     for node in &args.nodes {
         action(&lab, node).map_err(|error| to_cli_error(&error))?;
         invocation.printer.data(node)?;

@@ -19,11 +19,11 @@ pub struct LabLoadImageArgs {
     archive: PathBuf,
 
     #[command(flatten)]
-    which: LabSelector,
+    lab: LabSelector,
 }
 
 pub fn run(args: &LabLoadImageArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let lab = args.which.open_or_only_lab(invocation)?;
+    let lab = args.lab.open_or_only_lab(invocation)?;
     let archive = source::open(&args.archive)?;
     let names = load(&lab, archive, invocation.global.timeout)?;
     invocation.printer.message(&format!("every worker has {}", names.join(", ")));

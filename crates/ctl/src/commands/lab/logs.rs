@@ -22,11 +22,11 @@ pub struct LabLogsArgs {
     follow: bool,
 
     #[command(flatten)]
-    which: LabSelector,
+    lab: LabSelector,
 }
 
 pub fn run(args: &LabLogsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let lab = args.which.open_or_only_lab(invocation)?;
+    let lab = args.lab.open_or_only_lab(invocation)?;
     // This call only validates the node name: it fails for an unknown node.
     lab.agent_exit(&args.node).map_err(|error| to_cli_error(&error))?;
     let path = lab.log_path(&args.node);

@@ -1,4 +1,6 @@
 //! `lab ls`
+//!
+//! A *lab* is a test cluster on this host.
 
 use cluster_client::Error;
 use cluster_lab::{Lab, NodeRole, NodeState, NodeStatus, default_base};

@@ -2,6 +2,8 @@
 //!
 //! A lab is never selected just because it has the default name. Without a context, commands that inspect or start a
 //! lab fall back to the only existing lab. Destructive commands never do, because that lab may belong to a colleague.
+//!
+//! A *lab* is a test cluster on this host.
 
 use cluster_client::{Error, contexts};
 use cluster_identity::Context;

@@ -43,7 +43,7 @@ pub struct LabShapeArgs {
     peer: Option<String>,
 
     #[command(flatten)]
-    which: LabSelector,
+    lab: LabSelector,
 }
 
 fn parse_millis(text: &str) -> Result<u32, String> {
@@ -62,7 +62,7 @@ fn parse_percent(text: &str) -> Result<u32, String> {
 }
 
 pub fn run(args: &LabShapeArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let lab: Lab = args.which.open(invocation)?;
+    let lab: Lab = args.lab.open(invocation)?;
     let link = LinkShaping {
         loss_ppm: args.loss.unwrap_or_default(),
         delay_ms: args.delay.unwrap_or_default(),

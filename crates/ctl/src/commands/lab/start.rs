@@ -1,4 +1,6 @@
 //! `lab start [NODE…]`
+//!
+//! A *lab* is a test cluster on this host.
 
 use std::time::{Duration, Instant};
 
@@ -26,14 +28,14 @@ pub struct LabStartArgs {
     new_disk: bool,
 
     #[command(flatten)]
-    which: LabSelector,
+    lab: LabSelector,
 }
 
 pub fn run(args: &LabStartArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let lab = if args.new_disk {
-        args.which.open(invocation)?
+        args.lab.open(invocation)?
     } else {
-        args.which.open_or_only_lab(invocation)?
+        args.lab.open_or_only_lab(invocation)?
     };
     if args.nodes.is_empty() {
         let started = start_all(&lab, invocation)?;
@@ -48,10 +50,10 @@ pub fn run(args: &LabStartArgs, invocation: &mut Invocation) -> Result<(), Error
         started.map_err(|error| to_cli_error(&error))?;
     }
     context::refresh(&lab)?;
-    let StartupReport { exited: ended, .. } = lab
+    let StartupReport { exited, .. } = lab
         .wait_for_startup(&args.nodes, NODE_START_TIMEOUT)
         .map_err(|error| to_cli_error(&error))?;
-    match ended.as_slice() {
+    match exited.as_slice() {
         [] => args.nodes.iter().try_for_each(|node| invocation.printer.data(node)),
         [first, others @ ..] => {
             others
@@ -79,12 +81,12 @@ pub fn start_all(lab: &Lab, invocation: &mut Invocation) -> Result<Vec<String>, 
     let started_at = Instant::now();
     let started = lab.start_all().map_err(|error| to_cli_error(&error))?;
     context::refresh(lab)?;
-    let settled =
+    let report =
         lab.wait_for_startup(&started, LAB_START_TIMEOUT).map_err(|error| to_cli_error(&error))?;
     let printer = &mut invocation.printer;
-    settled.exited.iter().for_each(|error| printer.error(&agent_exit_error(lab, error)));
-    if !settled.unresponsive.is_empty() {
-        let unready = settled.unresponsive.join(", ");
+    report.exited.iter().for_each(|error| printer.error(&agent_exit_error(lab, error)));
+    if !report.unresponsive.is_empty() {
+        let unready = report.unresponsive.join(", ");
         return Err(Error::timed_out(format!("{unready}: started, but not ready yet"))
             .hint(format!("`clusterctl lab logs --name {} NODE` may say why", lab.name())));
     }

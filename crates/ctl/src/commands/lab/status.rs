@@ -17,7 +17,7 @@ const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, clap::Args)]
 pub struct LabStatusArgs {
     #[command(flatten)]
-    which: LabSelector,
+    lab: LabSelector,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
@@ -37,7 +37,7 @@ struct NodeRow {
 }
 
 pub fn run(args: &LabStatusArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    print(&args.which.open_or_only_lab(invocation)?, args.output, invocation)
+    print(&args.lab.open_or_only_lab(invocation)?, args.output, invocation)
 }
 
 pub fn print(lab: &Lab, format: OutputFormat, invocation: &mut Invocation) -> Result<(), Error> {

@@ -1,4 +1,6 @@
 //! `lab up`
+//!
+//! A *lab* is a test cluster on this host.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

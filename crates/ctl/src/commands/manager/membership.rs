@@ -20,7 +20,7 @@ pub struct ManagerChangeArgs {
 #[derive(Debug, clap::Args)]
 pub struct ManagerRmArgs {
     #[command(flatten)]
-    which: ManagerChangeArgs,
+    change: ManagerChangeArgs,
 
     /// Also remove a reachable voting manager
     #[arg(long, short)]
@@ -36,7 +36,7 @@ pub async fn run(
 }
 
 pub async fn rm(args: &ManagerRmArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    change_managers("remove", &args.which, args.force, invocation).await
+    change_managers("remove", &args.change, args.force, invocation).await
 }
 
 async fn change_managers(

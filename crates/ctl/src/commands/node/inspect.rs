@@ -19,7 +19,7 @@ pub struct NodeInspectArgs {
     pub nodes: Vec<String>,
 
     #[command(flatten)]
-    pub focus: DockerInspectArgs,
+    pub docker: DockerInspectArgs,
 
     #[command(flatten)]
     pub show: OutputArgs,
@@ -43,7 +43,7 @@ async fn inspect_node(
     if args.show.quiet {
         return invocation.printer.data(&view.id);
     }
-    if let Some(shape) = args.focus.custom_format() {
+    if let Some(shape) = args.docker.custom_format() {
         return invocation.printer.formatted_object(&docker::node_object(&view), shape);
     }
     if args.show.output == OutputFormat::Json {
@@ -75,8 +75,8 @@ fn describe(view: NodeView) -> String {
         ("capacity", resources(view.capacity.cpu_nanos, view.capacity.memory_bytes)),
         ("reserved", resources(view.reserved.cpu_nanos, view.reserved.memory_bytes)),
         ("generic", generic.join(", ")),
-        ("labels", labels(&view.labels)),
-        ("engine labels", labels(&view.engine_labels)),
+        ("labels", format_labels(&view.labels)),
+        ("engine labels", format_labels(&view.engine_labels)),
         ("platform", worker_only(format!("{}/{}", view.os, view.arch))),
         ("agent", view.agent_version),
         ("runtime", view.runtime),
@@ -92,7 +92,7 @@ fn generic_resource(resource: &GenericView) -> String {
     }
 }
 
-fn labels(labels: &BTreeMap<String, String>) -> String {
+fn format_labels(labels: &BTreeMap<String, String>) -> String {
     let entries: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     entries.join(", ")
 }

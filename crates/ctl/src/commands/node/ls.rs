@@ -14,7 +14,7 @@ use crate::text::{ago, capitalize};
 #[derive(Debug, clap::Args)]
 pub struct NodeLsArgs {
     #[command(flatten)]
-    choice: DockerListArgs,
+    docker: DockerListArgs,
 
     #[command(flatten)]
     show: OutputArgs,
@@ -33,7 +33,7 @@ const FILTER_KEYS: &[FilterKey<NodeView>] = &[
 pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let nodes = invocation.client()?.all_nodes(args.show.stale).await?;
     let mut rows: Vec<NodeView> = nodes.into_iter().map(NodeView::from).collect();
-    apply_filters(&mut rows, &args.choice.filter, FILTER_KEYS)?;
+    apply_filters(&mut rows, &args.docker.filter, FILTER_KEYS)?;
     let printer = &mut invocation.printer;
     if args.show.quiet {
         return rows.iter().try_for_each(|row| printer.data(&row.id));
@@ -55,7 +55,7 @@ pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), E
     .optional_columns(&["SINCE", "ADDRESS", "ID", "AVAILABILITY"]);
     let now = invocation.clock.now_ms();
     // With `--format`, a host's manager and worker rows are not merged, so that scripts keep their output.
-    let rows = if args.choice.format.is_some() { rows } else { merge_host_rows(rows) };
+    let rows = if args.docker.format.is_some() { rows } else { merge_host_rows(rows) };
     for row in rows {
         let notes = [row.trouble().unwrap_or(&row.message), row.panic().unwrap_or_default()];
         let notes: Vec<&str> = notes.into_iter().filter(|note| !note.is_empty()).collect();
@@ -92,5 +92,5 @@ pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), E
         ]);
         fields.into_iter().for_each(|(name, value)| table.field(name, value));
     }
-    printer.formatted_table(&table, args.choice.format.as_ref())
+    printer.formatted_table(&table, args.docker.format.as_ref())
 }

@@ -34,7 +34,7 @@ pub struct RegistryLoginArgs {
 
 pub async fn run(args: &RegistryLoginArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let registry = normalize_registry(&args.registry);
-    let DockerLogin { credentials, is_short_lived: is_fleeting } = match &args.username {
+    let DockerLogin { credentials, is_short_lived: expires_soon } = match &args.username {
         Some(username) => {
             let (username, password) = (username.clone(), read_password(args)?);
             let is_short_lived = is_short_lived_user(&username);
@@ -48,7 +48,7 @@ pub async fn run(args: &RegistryLoginArgs, invocation: &mut Invocation) -> Resul
     };
     let request = SetLoginRequest { registry: registry.clone(), credentials: Some(credentials) };
     invocation.client()?.set_login(request).await?;
-    if is_fleeting {
+    if expires_soon {
         invocation.printer.message(&short_lived_warning(&registry));
     }
     invocation.printer.data(&registry)

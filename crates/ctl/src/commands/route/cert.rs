@@ -19,7 +19,7 @@ use crate::text::format_rfc3339;
 )]
 pub struct RouteCertArgs {
     #[command(flatten)]
-    of: RouteHostArgs,
+    route: RouteHostArgs,
 
     /// The host's certificate followed by its chain, in PEM, such as fullchain.pem
     #[arg(long, value_name = "FILE", required_unless_present_any = ["rm", "now"])]
@@ -39,7 +39,7 @@ pub struct RouteCertArgs {
 }
 
 pub async fn run(args: &RouteCertArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let host = &args.of.host;
+    let host = &args.route.host;
     let mut request = SetRouteCertificateRequest {
         host: host.clone(),
         keep_until_replaced: args.rm && !args.now,

@@ -12,19 +12,26 @@ use super::options;
 pub use super::options::SpecVerb;
 
 /// Validates the spec of a new service.
-pub fn new_spec(spec: &pb::ServiceSpec) -> Result<(), Error> {
+pub fn validate_new_spec(spec: &pb::ServiceSpec) -> Result<(), Error> {
     check_admission(SpecVerb::Create, None, spec, &decode(SpecVerb::Create, spec)?)
 }
 
 /// Validates an updated spec. If the old spec already violates this binary's rules, the managers run a different
 /// release, and validation is left to them.
-pub fn updated_spec(before: &pb::ServiceSpec, after: &pb::ServiceSpec) -> Result<(), Error> {
+pub fn validate_updated_spec(
+    before: &pb::ServiceSpec,
+    after: &pb::ServiceSpec,
+) -> Result<(), Error> {
     let Ok(before) = decode(SpecVerb::Update, before) else { return Ok(()) };
     check_admission(SpecVerb::Update, Some(&before), after, &decode(SpecVerb::Update, after)?)
 }
 
 /// Validates routes and scaling.
-pub fn routing(verb: SpecVerb, spec: &pb::ServiceSpec, routing: &pb::Routing) -> Result<(), Error> {
+pub fn validate_routing(
+    verb: SpecVerb,
+    spec: &pb::ServiceSpec,
+    routing: &pb::Routing,
+) -> Result<(), Error> {
     let problem = routing_problem(spec, routing);
     problem.map_or(Ok(()), |(field, problem)| Err(usage_error(verb, spec, &field, &problem)))
 }

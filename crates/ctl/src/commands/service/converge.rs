@@ -1,6 +1,8 @@
 //! Waits until a service converges to its desired state, and shows the progress.
 //!
 //! *On failure* of the watched manager, the wait resumes on another manager.
+//!
+//! The *settle time* is how long tasks must keep running before the service counts as converged.
 
 mod goal;
 pub mod last_lines;
@@ -361,8 +363,8 @@ async fn follow_stream(
             ProgressVerdict::StillPaused { reason } => {
                 return Ok(WatchOutcome::StillPaused(reason));
             }
-            ProgressVerdict::Failing { reason, next_steps: ways_on } => {
-                return Err(WatchError::Fatal(failure_error(goal, &reason, ways_on)));
+            ProgressVerdict::Failing { reason, next_steps } => {
+                return Err(WatchError::Fatal(failure_error(goal, &reason, next_steps)));
             }
             ProgressVerdict::TasksExit { reason } => {
                 let advice = if goal.is_in_stack {

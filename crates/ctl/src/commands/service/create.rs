@@ -8,7 +8,7 @@ use cluster_client::Error;
 use cluster_pb::control::v1::CreateServiceRequest;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as pb;
-use cluster_pb::types::v1::service_spec::Mode as Wire;
+use cluster_pb::types::v1::service_spec::Mode as PbMode;
 use cluster_values::constraint::constraint;
 use cluster_values::label::{Label, label};
 use cluster_values::mount::mount;
@@ -92,7 +92,7 @@ pub struct ServiceCreateArgs {
     settings: ServiceSettingsArgs<CreateFlags>,
 
     #[command(flatten)]
-    wishes: CreatePlacementArgs,
+    placement: CreatePlacementArgs,
 
     #[command(flatten)]
     routes: CreateRouteArgs,
@@ -104,7 +104,7 @@ pub struct ServiceCreateArgs {
     dry_run: DryRun,
 
     #[command(flatten)]
-    patience: WaitArgs,
+    wait: WaitArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -140,13 +140,13 @@ enum ServiceModeArg {
     GlobalJob,
 }
 
-impl From<ServiceModeArg> for Wire {
+impl From<ServiceModeArg> for PbMode {
     fn from(mode: ServiceModeArg) -> Self {
         match mode {
-            ServiceModeArg::Replicated => Wire::Replicated,
-            ServiceModeArg::Global => Wire::Global,
-            ServiceModeArg::ReplicatedJob => Wire::ReplicatedJob,
-            ServiceModeArg::GlobalJob => Wire::GlobalJob,
+            ServiceModeArg::Replicated => PbMode::Replicated,
+            ServiceModeArg::Global => PbMode::Global,
+            ServiceModeArg::ReplicatedJob => PbMode::ReplicatedJob,
+            ServiceModeArg::GlobalJob => PbMode::GlobalJob,
         }
     }
 }
@@ -154,10 +154,10 @@ impl From<ServiceModeArg> for Wire {
 pub async fn run(args: &ServiceCreateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut input_warnings = Vec::new();
     let spec = build_spec(args, &mut input_warnings)?;
-    check::new_spec(&spec)?;
+    check::validate_new_spec(&spec)?;
     let desired_routing =
         pb::Routing { routes: args.routes.route.clone(), scaling: args.settings.scaling(None)? };
-    check::routing(check::SpecVerb::Create, &spec, &desired_routing)?;
+    check::validate_routing(check::SpecVerb::Create, &spec, &desired_routing)?;
     input_warnings.extend(warnings::unknown_placeholders(&pb::ServiceSpec::default(), &spec));
     input_warnings.extend(super::docker_socket::warnings(&pb::ServiceSpec::default(), &spec));
     input_warnings.extend(warnings::flag_after_image::<ServiceCreateArgs>(
@@ -184,8 +184,7 @@ pub async fn run(args: &ServiceCreateArgs, invocation: &mut Invocation) -> Resul
     invocation.printer.data(&created.id)?;
     let goal = ConvergenceGoal::for_create(created.id, &spec, created.version)
         .with_warnings(created.warnings);
-    converge::wait(invocation, &mut client, &goal.with_routes(&desired_routing), &args.patience)
-        .await
+    converge::wait(invocation, &mut client, &goal.with_routes(&desired_routing), &args.wait).await
 }
 
 /// Builds the spec from the flags. Warnings about probable mistakes are appended to `input_warnings`.
@@ -213,10 +212,10 @@ fn build_spec(
         ..Default::default()
     };
     args.settings.options.apply(&mut container)?;
-    let mode = args.mode.map(Wire::from).unwrap_or(if args.settings.has_schedule() {
-        Wire::ReplicatedJob
+    let mode = args.mode.map(PbMode::from).unwrap_or(if args.settings.has_schedule() {
+        PbMode::ReplicatedJob
     } else {
-        Wire::Replicated
+        PbMode::Replicated
     });
     let mut spec = pb::ServiceSpec {
         name: args.name.clone().unwrap_or_else(|| generate_name(&container.image)),
@@ -227,7 +226,7 @@ fn build_spec(
         ..Default::default()
     };
     spec.replicas = u32::from(!settings::is_global(&spec));
-    args.wishes.apply(spec.task.get_or_insert_default())?;
+    args.placement.apply(spec.task.get_or_insert_default())?;
     args.settings.apply(&mut spec)?;
     drop_unset(spec.task.get_or_insert_default().container.get_or_insert_default());
     Ok(spec)

@@ -1,4 +1,6 @@
 //! `service hook SERVICE [--rotate|--rm]`
+//!
+//! A *hook* is a secret webhook URL that triggers an update of the service.
 
 use cluster_client::Error;
 use cluster_pb::control::v1::SetHookRequest;

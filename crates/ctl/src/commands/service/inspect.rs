@@ -17,7 +17,7 @@ use cluster_pb::types::v1 as pb;
 use cluster_values::route::format_route;
 
 use super::docker_socket;
-use super::ls::{ports, replicas};
+use super::ls::{format_ports, format_replicas};
 use super::routing::format_scaling;
 use crate::invocation::{Invocation, for_each};
 use crate::output::{DockerInspectArgs, OutputArgs, OutputFormat, format_pairs};
@@ -34,7 +34,7 @@ pub struct ServiceInspectArgs {
     pub services: Vec<String>,
 
     #[command(flatten)]
-    pub focus: DockerInspectArgs,
+    pub docker: DockerInspectArgs,
 
     #[command(flatten)]
     pub show: OutputArgs,
@@ -60,7 +60,7 @@ async fn inspect_service(
     if args.show.quiet {
         return invocation.printer.data(&view.id);
     }
-    if let Some(shape) = args.focus.custom_format() {
+    if let Some(shape) = args.docker.custom_format() {
         return invocation.printer.formatted_object(&docker::service_object(&view), shape);
     }
     if args.show.output == OutputFormat::Json {
@@ -98,10 +98,13 @@ fn status_rows(view: &ServiceView, now: u64) -> InspectRows {
         ("name", view.name.clone()),
         ("mode", view.mode.to_owned()),
         ("address", view.address.clone()),
-        ("replicas", format!("{}{outdated}", replicas(view, now))),
-        ("update status", view.rollout.as_ref().map(|r| rollout(r, now)).unwrap_or_default()),
-        ("run", view.run.as_ref().map(|r| job_run(r, now)).unwrap_or_default()),
-        ("schedule", view.spec.schedule.as_ref().map(schedule).unwrap_or_default()),
+        ("replicas", format!("{}{outdated}", format_replicas(view, now))),
+        (
+            "update status",
+            view.rollout.as_ref().map(|r| format_rollout(r, now)).unwrap_or_default(),
+        ),
+        ("run", view.run.as_ref().map(|r| format_job_run(r, now)).unwrap_or_default()),
+        ("schedule", view.spec.schedule.as_ref().map(format_schedule).unwrap_or_default()),
         ("next launch", view.next_launch_ms.map(launch).unwrap_or_default()),
         ("last launch", view.last_launch_ms.map(format_rfc3339).unwrap_or_default()),
         ("launched by", view.parent_id.clone()),
@@ -112,10 +115,10 @@ fn status_rows(view: &ServiceView, now: u64) -> InspectRows {
 fn container_rows(view: &ServiceView) -> InspectRows {
     let task = &view.spec.task;
     let container = &task.container;
-    let mounts: Vec<String> = container.mounts.iter().map(mount).collect();
+    let mounts: Vec<String> = container.mounts.iter().map(format_mount).collect();
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     let generic = task.generic.iter().map(|(kind, count)| format!("{kind}={count}"));
-    let reservations: Vec<String> = std::iter::once(resources(&task.reservations))
+    let reservations: Vec<String> = std::iter::once(format_resources(&task.reservations))
         .chain(generic)
         .filter(|part| !part.is_empty())
         .collect();
@@ -134,12 +137,12 @@ fn container_rows(view: &ServiceView) -> InspectRows {
     let grant = view.spec.labels.get(DOCKER_API_LABEL);
     rows.extend([
         ("docker api", docker_socket::describe(&container.options, grant)),
-        ("ports", ports(&view.ports)),
-        ("limits", resources(&task.limits)),
+        ("ports", format_ports(&view.ports)),
+        ("limits", format_resources(&task.limits)),
         ("reservations", reservations.join(", ")),
-        ("health", health(&task.health)),
-        ("readiness", task.health.readiness.as_ref().map(probe).unwrap_or_default()),
-        ("startup", task.health.startup.as_ref().map(probe).unwrap_or_default()),
+        ("health", format_health(&task.health)),
+        ("readiness", task.health.readiness.as_ref().map(format_probe).unwrap_or_default()),
+        ("startup", task.health.startup.as_ref().map(format_probe).unwrap_or_default()),
         ("restart", restart_policy(&task.restart)),
         ("stop", stop_settings(view)),
     ]);
@@ -164,7 +167,7 @@ fn policy_rows(view: &ServiceView) -> InspectRows {
     let policy =
         |policy: &UpdateView| if is_long_running { update_policy(policy) } else { String::new() };
     let optional = |ms: Option<u64>| ms.map(duration::exact).unwrap_or_default();
-    let affinities: Vec<String> = task.affinities.iter().map(affinity).collect();
+    let affinities: Vec<String> = task.affinities.iter().map(format_affinity).collect();
     let per_node = match task.max_per_node {
         0 => String::new(),
         max => format!("at most {max}"),
@@ -182,8 +185,8 @@ fn policy_rows(view: &ServiceView) -> InspectRows {
         ("affinities", affinities.join(", ")),
         ("strategy", task.strategy.clone()),
         ("per node", per_node),
-        ("labels", labels(&spec.labels)),
-        ("container labels", labels(&task.container.labels)),
+        ("labels", format_labels(&spec.labels)),
+        ("container labels", format_labels(&task.container.labels)),
         ("revision", view.revision.to_string()),
         ("previous revision", view.previous_revision.map(|n| n.to_string()).unwrap_or_default()),
         ("version", view.version.to_string()),
@@ -192,7 +195,7 @@ fn policy_rows(view: &ServiceView) -> InspectRows {
     ]
 }
 
-fn rollout(rollout: &RolloutView, now: u64) -> String {
+fn format_rollout(rollout: &RolloutView, now: u64) -> String {
     let RolloutView { kind, state, from, to, since_ms, total, done, failures, message, .. } =
         rollout;
     let failed = match failures {
@@ -206,7 +209,7 @@ fn rollout(rollout: &RolloutView, now: u64) -> String {
     )
 }
 
-fn job_run(run: &RunView, now: u64) -> String {
+fn format_job_run(run: &RunView, now: u64) -> String {
     let started = ago(run.started_at_ms, now);
     match run.finished_at_ms {
         Some(end) => format!("{} {}, began {started}", run.outcome, ago(end, now)),
@@ -214,7 +217,7 @@ fn job_run(run: &RunView, now: u64) -> String {
     }
 }
 
-fn schedule(schedule: &ScheduleView) -> String {
+fn format_schedule(schedule: &ScheduleView) -> String {
     let ScheduleView { cron, time_zone, overlap, starting_deadline_ms, .. } = schedule;
     let deadline = match starting_deadline_ms {
         Some(ms) => format!(", at most {} late", duration::exact(*ms)),
@@ -227,16 +230,16 @@ fn schedule(schedule: &ScheduleView) -> String {
     )
 }
 
-fn health(health: &HealthView) -> String {
+fn format_health(health: &HealthView) -> String {
     match (&health.liveness, health.ignore_image) {
-        (Some(liveness), _) => probe(liveness),
+        (Some(liveness), _) => format_probe(liveness),
         (None, true) => "none, the image's is ignored".to_owned(),
         (None, false) if health.readiness.is_some() || health.startup.is_some() => String::new(),
         (None, false) => "the image's, if it has one".to_owned(),
     }
 }
 
-fn probe(probe: &ProbeView) -> String {
+fn format_probe(probe: &ProbeView) -> String {
     let check = match (probe.kind, probe.port) {
         ("http", Some(port)) => format!("http {port}{}", probe.path),
         (kind, Some(port)) => format!("{kind} {port}"),
@@ -297,7 +300,7 @@ fn disconnect_policy(policy: &DisconnectView) -> String {
     }
 }
 
-fn affinity(affinity: &AffinityView) -> String {
+fn format_affinity(affinity: &AffinityView) -> String {
     let target = match affinity.service.as_str() {
         "" => affinity.node.clone(),
         service => format!("service={service}"),
@@ -305,7 +308,7 @@ fn affinity(affinity: &AffinityView) -> String {
     format!("{target} ({})", affinity.weight)
 }
 
-fn mount(mount: &MountView) -> String {
+fn format_mount(mount: &MountView) -> String {
     let dir = match mount.subpath.as_str() {
         "" => String::new(),
         subpath => format!(" folder {subpath}"),
@@ -315,7 +318,7 @@ fn mount(mount: &MountView) -> String {
         .replace("  ", " ")
 }
 
-fn resources(resources: &ResourcesView) -> String {
+fn format_resources(resources: &ResourcesView) -> String {
     let mut parts = Vec::new();
     if resources.cpu_nanos != 0 {
         parts.push(format!("{} cores", format_cores(resources.cpu_nanos)));
@@ -344,7 +347,7 @@ fn restart_policy(policy: &RestartView) -> String {
     }
 }
 
-fn labels(labels: &BTreeMap<String, String>) -> String {
+fn format_labels(labels: &BTreeMap<String, String>) -> String {
     let user_labels = labels.iter().filter(|(key, _)| !docker_socket::is_internal_label(key));
     let entries: Vec<String> = user_labels.map(|(key, value)| format!("{key}={value}")).collect();
     entries.join(", ")

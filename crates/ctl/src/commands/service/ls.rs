@@ -13,7 +13,7 @@ use crate::text::format_until;
 #[derive(Debug, clap::Args)]
 pub struct ServiceLsArgs {
     #[command(flatten)]
-    choice: DockerListArgs,
+    docker: DockerListArgs,
 
     #[command(flatten)]
     pub show: OutputArgs,
@@ -41,7 +41,7 @@ impl ServiceLsArgs {
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
         let mut rows: Vec<ServiceView> = services.into_iter().map(ServiceView::from).collect();
-        apply_filters(&mut rows, &self.choice.filter, FILTER_KEYS)?;
+        apply_filters(&mut rows, &self.docker.filter, FILTER_KEYS)?;
         let printer = &mut invocation.printer;
         if self.show.quiet {
             return rows.iter().try_for_each(|row| printer.data(&row.id));
@@ -55,10 +55,10 @@ impl ServiceLsArgs {
         let now = invocation.clock.now_ms();
         for row in rows {
             let (mode, replicas, endpoints) =
-                (mode(&row), replicas(&row, now), format_endpoints(&row));
+                (format_mode(&row), format_replicas(&row, now), format_endpoints(&row));
             table.row([row.id, row.name, mode, replicas, row.image, endpoints]);
         }
-        printer.formatted_table(&table, self.choice.format.as_ref())
+        printer.formatted_table(&table, self.docker.format.as_ref())
     }
 }
 
@@ -66,14 +66,14 @@ impl ServiceLsArgs {
 pub fn format_endpoints(row: &ServiceView) -> String {
     let routes = row.routes.iter().take(MAX_ROUTES_SHOWN).map(|route| route.name());
     let omitted = row.routes.len().checked_sub(MAX_ROUTES_SHOWN).filter(|omitted| *omitted > 0);
-    let entries = [ports(&row.ports)].into_iter().chain(routes);
+    let entries = [format_ports(&row.ports)].into_iter().chain(routes);
     let entries = entries
         .chain(omitted.map(|omitted| format!("{omitted} more")))
         .filter(|entry| !entry.is_empty());
     entries.collect::<Vec<_>>().join(", ")
 }
 
-fn mode(row: &ServiceView) -> String {
+fn format_mode(row: &ServiceView) -> String {
     match row.spec.schedule {
         Some(_) => format!("{} (scheduled)", row.mode),
         None => row.mode.to_owned(),
@@ -81,7 +81,7 @@ fn mode(row: &ServiceView) -> String {
 }
 
 /// Formats the running and desired task counts, with the schedule, job progress, scaling range or per-node limit.
-pub fn replicas(row: &ServiceView, now: u64) -> String {
+pub fn format_replicas(row: &ServiceView, now: u64) -> String {
     if row.spec.schedule.is_some() {
         return match row.next_launch_ms {
             Some(next) => format!("next {}", format_until(next, now)),
@@ -116,7 +116,7 @@ pub fn replicas(row: &ServiceView, now: u64) -> String {
 }
 
 /// Formats ports as Docker does. Consecutive published ports with consecutive targets are merged into a range.
-pub fn ports(ports: &[PortView]) -> String {
+pub fn format_ports(ports: &[PortView]) -> String {
     let mut entries: Vec<String> = Vec::new();
     let mut rest = ports;
     while let Some(first) = rest.first() {

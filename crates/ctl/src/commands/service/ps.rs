@@ -1,4 +1,6 @@
 //! `service ps SERVICE…`, and the task list that it shares with `node ps` and `ps`.
+//!
+//! A *slot* is one replica of a service, which successive tasks fill.
 
 use std::cmp::Reverse;
 
@@ -37,7 +39,7 @@ pub struct TaskListArgs {
     no_trunc: bool,
 
     #[command(flatten)]
-    choice: DockerListArgs,
+    docker: DockerListArgs,
 
     #[command(flatten)]
     pub show: OutputArgs,
@@ -68,7 +70,7 @@ pub async fn run(args: &ServicePsArgs, invocation: &mut Invocation) -> Result<()
 
 impl TaskListArgs {
     pub fn print(&self, mut rows: Vec<TaskView>, invocation: &mut Invocation) -> Result<(), Error> {
-        apply_filters(&mut rows, &self.choice.filter, FILTER_KEYS)?;
+        apply_filters(&mut rows, &self.docker.filter, FILTER_KEYS)?;
         let printer = &mut invocation.printer;
         if self.show.quiet {
             return rows.iter().try_for_each(|row| printer.data(&row.id));
@@ -79,10 +81,10 @@ impl TaskListArgs {
         let table = table(&rows, self.no_trunc, invocation.clock.now_ms());
         let is_truncated =
             |row: &TaskView| !self.no_trunc && format_reason(row).chars().count() > REASON_WIDTH;
-        if self.choice.format.is_none() && rows.iter().any(is_truncated) {
+        if self.docker.format.is_none() && rows.iter().any(is_truncated) {
             printer.message("notice: reasons are shortened; --no-trunc shows all of them");
         }
-        printer.formatted_table(&table, self.choice.format.as_ref())
+        printer.formatted_table(&table, self.docker.format.as_ref())
     }
 }
 

@@ -19,7 +19,7 @@ pub struct ServiceRestartArgs {
     services: Vec<String>,
 
     #[command(flatten)]
-    patience: WaitArgs,
+    wait: WaitArgs,
 }
 
 /// Sends all restart requests first, and then waits for each service.
@@ -34,7 +34,7 @@ pub async fn run(args: &ServiceRestartArgs, invocation: &mut Invocation) -> Resu
     })
     .await;
     let wait_result = for_each(invocation, &goals, async |invocation, goal| {
-        converge::wait(invocation, &mut client, goal, &args.patience).await
+        converge::wait(invocation, &mut client, goal, &args.wait).await
     })
     .await;
     request_result.and(wait_result)

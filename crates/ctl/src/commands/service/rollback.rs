@@ -43,7 +43,7 @@ pub struct ServiceRollbackArgs {
     expected: Expected,
 
     #[command(flatten)]
-    patience: WaitArgs,
+    wait: WaitArgs,
 }
 
 /// Parses a revision number.
@@ -68,9 +68,9 @@ pub async fn run(args: &ServiceRollbackArgs, invocation: &mut Invocation) -> Res
     };
     let response = client.roll_back_service(request).await?;
     invocation.printer.data(&service.id)?;
-    if !args.patience.is_quiet() {
+    if !args.wait.is_quiet() {
         invocation.printer.message(&format!("rolling back to revision {}", response.revision));
     }
     let goal = ConvergenceGoal::for_rollback(&service, response.version);
-    converge::wait(invocation, &mut client, &goal, &args.patience).await
+    converge::wait(invocation, &mut client, &goal, &args.wait).await
 }

@@ -21,11 +21,11 @@ pub struct ServicePromoteArgs {
     service: String,
 
     #[command(flatten)]
-    patience: WaitArgs,
+    wait: WaitArgs,
 }
 
 pub async fn promote(args: &ServicePromoteArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    run(invocation, &args.service, RolloutAction::Promote, &args.patience).await
+    run(invocation, &args.service, RolloutAction::Promote, &args.wait).await
 }
 
 pub async fn run(

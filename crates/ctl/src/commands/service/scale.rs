@@ -30,7 +30,7 @@ pub struct ServiceScaleArgs {
     expected: Expected,
 
     #[command(flatten)]
-    patience: WaitArgs,
+    wait: WaitArgs,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,7 +70,7 @@ pub async fn run(args: &ServiceScaleArgs, invocation: &mut Invocation) -> Result
     })
     .await;
     let wait_result = for_each(invocation, &goals, async |invocation, goal| {
-        converge::wait(invocation, &mut client, goal, &args.patience).await
+        converge::wait(invocation, &mut client, goal, &args.wait).await
     })
     .await;
     request_result.and(wait_result)

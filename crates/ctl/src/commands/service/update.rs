@@ -55,7 +55,7 @@ pub struct ServiceUpdateArgs {
     routes: RouteLists,
 
     #[command(flatten)]
-    steering: PauseResumeArgs,
+    pause_resume: PauseResumeArgs,
 
     #[command(flatten)]
     expected: Expected,
@@ -67,7 +67,7 @@ pub struct ServiceUpdateArgs {
     dry_run: DryRun,
 
     #[command(flatten)]
-    patience: WaitArgs,
+    wait: WaitArgs,
 }
 
 // Flags that change the image, arguments, configs or secrets of the tasks, or force their replacement. The struct's
@@ -116,23 +116,13 @@ struct PauseResumeArgs {
 }
 
 pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    if args.steering.pause {
-        return rollout_action::run(
-            invocation,
-            &args.service,
-            RolloutAction::Pause,
-            &args.patience,
-        )
-        .await;
+    if args.pause_resume.pause {
+        return rollout_action::run(invocation, &args.service, RolloutAction::Pause, &args.wait)
+            .await;
     }
-    if args.steering.resume {
-        return rollout_action::run(
-            invocation,
-            &args.service,
-            RolloutAction::Resume,
-            &args.patience,
-        )
-        .await;
+    if args.pause_resume.resume {
+        return rollout_action::run(invocation, &args.service, RolloutAction::Resume, &args.wait)
+            .await;
     }
     let mut client = invocation.client()?;
     let service = converge::get_service(&mut client, &args.service).await?;
@@ -153,16 +143,11 @@ pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Resul
     if is_noop && is_paused(&service) && !args.dry_run.dry_run {
         let line = "notice: the paused update was resumed; nothing else was changed";
         invocation.printer.message(line);
-        return rollout_action::run(
-            invocation,
-            &args.service,
-            RolloutAction::Resume,
-            &args.patience,
-        )
-        .await;
+        return rollout_action::run(invocation, &args.service, RolloutAction::Resume, &args.wait)
+            .await;
     }
-    check::updated_spec(&before, &spec)?;
-    check::routing(check::SpecVerb::Update, &spec, &new_routing)?;
+    check::validate_updated_spec(&before, &spec)?;
+    check::validate_routing(check::SpecVerb::Update, &spec, &new_routing)?;
     warnings::warn(invocation, &warnings::unknown_placeholders(&before, &spec));
     warnings::warn(invocation, &super::docker_socket::warnings(&before, &spec));
     warnings::warn(
@@ -197,7 +182,7 @@ pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Resul
     invocation.printer.data(&service.id)?;
     let goal =
         ConvergenceGoal::for_update(&service, updated.version).with_warnings(updated.warnings);
-    converge::wait(invocation, &mut client, &goal.with_routes(&new_routing), &args.patience).await
+    converge::wait(invocation, &mut client, &goal.with_routes(&new_routing), &args.wait).await
 }
 
 /// Parses `CONFIG=FILE`.

@@ -1,4 +1,6 @@
 //! `stack deploy --build`: builds the images of services that have a `build` section.
+//!
+//! A `member` is one service of the stack, as the Compose file defines it.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,6 @@
 //! Reads the objects that already exist in the cluster.
+//!
+//! A `member` is one service of the stack, as the Compose file defines it. A *file* here is a secret or a config.
 
 use std::collections::BTreeMap;
 

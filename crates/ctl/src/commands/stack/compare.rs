@@ -1,4 +1,7 @@
 //! Validates a stack and compares it with the objects in the cluster. The functions are pure and do no I/O.
+//!
+//! A `member` is one service of the stack, as the Compose file defines it. A *part* is one node-local instance of a
+//! volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +30,8 @@ pub struct StackValidationError {
 }
 
 impl From<StackValidationError> for Error {
-    fn from(StackValidationError { location: place, error }: StackValidationError) -> Self {
-        Self { message: format!("{place}: {}", error.message), ..error }
+    fn from(StackValidationError { location, error }: StackValidationError) -> Self {
+        Self { message: format!("{location}: {}", error.message), ..error }
     }
 }
 
@@ -311,8 +314,8 @@ pub fn desired_spec(
     keep_bookkeeping_labels(spec, spec_before)
 }
 
-/// The labels that a deploy adds for its own use are written only together with another change. Earlier releases did
-/// not write them, and a deploy of the same file must leave their services alone.
+/// Returns `spec` with the bookkeeping labels of `before`, if these labels are the only difference. Earlier releases
+/// did not write them, and a deploy of the same file must not update the services of such a release.
 fn keep_bookkeeping_labels(spec: pb::ServiceSpec, before: &pb::ServiceSpec) -> pb::ServiceSpec {
     let mut keys = vec![DEPENDS_ON_LABEL, COMPOSE_RULES_LABEL];
     // If this release has written the service, a different `expose` is a change by the user.

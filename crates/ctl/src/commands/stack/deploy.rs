@@ -71,7 +71,7 @@ pub struct StackDeployArgs {
     dry_run: DryRun,
 
     #[command(flatten)]
-    pub(super) patience: WaitArgs,
+    pub(super) wait: WaitArgs,
 }
 
 pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<(), Error> {
@@ -142,7 +142,7 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     }
     create_networks(&stack, &mut cluster, &mut client, invocation).await?;
     let versions = store_files(&stack, &cluster, &mut client, invocation).await?;
-    protection::apply(&updates, &args.patience, &mut client, invocation).await?;
+    protection::apply(&updates, &args.wait, &mut client, invocation).await?;
     let mut deploy = StackDeployment::new(args, &stack, cluster, versions, client)?;
     deploy.write_all(invocation).await?;
     deploy.finish(invocation).await?;
@@ -186,10 +186,10 @@ async fn store_files(
 ) -> Result<BTreeMap<(i32, String), u32>, Error> {
     let mut versions = BTreeMap::new();
     for file in &stack.files {
-        let StoredFile { kind, name, content, template, location: place } = file.clone();
+        let StoredFile { kind, name, content, template, location } = file.clone();
         let (kind_name, kind_id) = (kind.name(), file_kind_number(kind));
         let add_context = |error: Error| Error {
-            message: format!("{place}: {kind_name} {name}: {error}"),
+            message: format!("{location}: {kind_name} {name}: {error}"),
             ..error
         };
         let latest = cluster.file(kind, &name).and_then(|latest| latest.versions.last());

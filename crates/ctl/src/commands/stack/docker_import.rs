@@ -80,7 +80,7 @@ impl ClusterView for ClusterObjects {
 
 pub async fn deploy(args: &[String], invocation: &mut Invocation) -> Result<(), Error> {
     let mut line = DeployCommandLine::try_parse_from(args).map_err(invalid_args_error)?;
-    line.args.patience = line.args.patience.without_job_timeout();
+    line.args.wait = line.args.wait.without_job_timeout();
     Box::pin(super::deploy::run(&line.args, invocation)).await
 }
 

@@ -297,8 +297,8 @@ fn has_writable_secret(spec: &ServiceSpec) -> bool {
     files.any(|file_use| file_use.writable && file_use.kind() == FileKind::Secret)
 }
 
-/// A new leader does not know the version of a manager that is down, but it knows the command set. Older managers
-/// report only versions.
+/// Returns whether some manager is known to run a release before 0.4.0. A new leader does not know the version of a
+/// manager that is down, but it knows the command set. Older managers report only versions.
 fn has_manager_before_0_4(response: &ListManagersResponse) -> bool {
     let is_older =
         |version: &str| ["0.1.", "0.2.", "0.3."].iter().any(|release| version.starts_with(release));
@@ -326,11 +326,11 @@ const MAX_EXTRA_LOCATIONS: usize = 12;
 /// Returns one line for each distinct effect, with the locations that cause it.
 fn notice_lines<'a>(notices: impl Iterator<Item = &'a StackNotice>) -> Vec<String> {
     let mut effects: Vec<(&str, Vec<&str>)> = Vec::new();
-    for StackNotice { location: at, message: effect } in notices {
+    for StackNotice { location, message: effect } in notices {
         match effects.iter_mut().find(|(other, _)| other == effect) {
-            Some((_, locations)) if locations.contains(&at.as_str()) => {}
-            Some((_, locations)) => locations.push(at),
-            None => effects.push((effect, vec![at])),
+            Some((_, locations)) if locations.contains(&location.as_str()) => {}
+            Some((_, locations)) => locations.push(location),
+            None => effects.push((effect, vec![location])),
         }
     }
     let line = |(effect, locations): (&str, Vec<&str>)| match locations.as_slice() {

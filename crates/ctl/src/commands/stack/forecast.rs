@@ -1,4 +1,6 @@
 //! Converts a deploy into a list of changes that the managers can simulate without applying them.
+//!
+//! A `member` is one service of the stack, as the Compose file defines it.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,8 @@
 //! Compares the immutable properties of existing networks, volumes, secrets, configs and services with the Compose
 //! file.
+//!
+//! A `member` is one service of the stack, as the Compose file defines it. A *part* is one node-local instance of a
+//! volume.
 
 use cluster_client::Error;
 use cluster_compose::stack::{DependencyCondition, Stack, StackService};
@@ -40,8 +43,9 @@ pub fn reject_conflicts(stack: &Stack, cluster: &ClusterObjects) -> Result<(), E
             let message = format!(
                 "{location}: the cluster has a {kind} `{name}`, which this stack did not make"
             );
-            return Err(Error::refused(message)
-                .hint(format!("`external: true` uses it as it is; else give the {kind} another name")));
+            return Err(Error::refused(message).hint(format!(
+                "`external: true` uses it as it is; else give the {kind} another name"
+            )));
         }
         if existing.template != file.template {
             let message = format!(

@@ -1,5 +1,7 @@
 //! Queued changes, which the managers apply once other services are ready. Implements `stack cancel` and the notices
 //! that other commands print about the queue.
+//!
+//! To *withdraw* a queued change is to cancel it.
 
 use cluster_client::{Client, Error};
 use cluster_pb::control::v1::dependency::Condition;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_compose::stack::WebPortUsage;
 
-/// Indexes a list of [`Share`] values, each holding the routes and web port of one service, to find possible conflicts
-/// without comparing all pairs.
+/// Indexes a list of [`WebPortUsage`] values, each holding the routes and web port of one service, to find possible
+/// conflicts without comparing all pairs.
 #[derive(Default)]
 pub struct RouteConflictIndex {
     by_host: BTreeMap<String, Vec<usize>>,

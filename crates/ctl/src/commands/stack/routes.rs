@@ -1,4 +1,6 @@
 //! Compares the routes of a stack with the routes in the cluster. The functions are pure and do no I/O.
+//!
+//! A `member` is one service of the stack, as the Compose file defines it.
 
 use cluster_client::Error;
 use cluster_compose::stack::{Stack, StackService, WebPortUsage, is_web_port, routes_conflict};

@@ -19,7 +19,7 @@ use crate::output::{DockerListArgs, OutputArgs, OutputFormat, Table, format_pair
 #[derive(Debug, clap::Args)]
 pub struct StackLsArgs {
     #[command(flatten)]
-    choice: DockerListArgs,
+    docker: DockerListArgs,
 
     #[command(flatten)]
     show: OutputArgs,
@@ -85,7 +85,7 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
         stack.queued += usize::from(is_queued);
     }
     let mut rows: Vec<StackView> = stacks.into_values().collect();
-    apply_filters(&mut rows, &args.choice.filter, FILTER_KEYS)?;
+    apply_filters(&mut rows, &args.docker.filter, FILTER_KEYS)?;
     let printer = &mut invocation.printer;
     if args.show.quiet {
         return rows.iter().try_for_each(|row| printer.data(&row.name));
@@ -102,7 +102,7 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
             row.queued.to_string(),
         ]);
     }
-    printer.formatted_table(&table, args.choice.format.as_ref())
+    printer.formatted_table(&table, args.docker.format.as_ref())
 }
 
 pub fn is_complete(service: &Service) -> bool {

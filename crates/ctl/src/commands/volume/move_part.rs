@@ -1,4 +1,7 @@
 //! `volume move VOLUME[/PART] NODE`
+//!
+//! A *part* is one node-local instance of a volume, and its *home* is the node that stores it. *Companions* are the
+//! parts that move together with the requested part.
 
 use std::time::{Duration, Instant};
 
@@ -33,33 +36,33 @@ pub struct VolumeMoveArgs {
     cancel: bool,
 
     #[command(flatten)]
-    patience: WaitArgs,
+    wait: WaitArgs,
 }
 
 pub async fn run(args: &VolumeMoveArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let (volume, part) = split_part_name(&args.part);
     let node = args.node.clone().unwrap_or_default();
     let request = MoveVolumeRequest { volume, part, node };
-    let MoveVolumeResponse { part: moved, companions, home } =
+    let MoveVolumeResponse { part: full_name, companions, home } =
         invocation.client()?.move_volume(request).await?;
     // The cancellation may come after the move has completed, so print the location. Managers of 0.3.0 do not return
     // the home node.
-    if args.cancel && !home.is_empty() && !args.patience.is_quiet() {
-        invocation.printer.message(&format!("{moved} is on {home}"));
+    if args.cancel && !home.is_empty() && !args.wait.is_quiet() {
+        invocation.printer.message(&format!("{full_name} is on {home}"));
     }
-    if args.patience.is_detached() || args.cancel {
-        return invocation.printer.data(&moved);
+    if args.wait.is_detached() || args.cancel {
+        return invocation.printer.data(&full_name);
     }
     let services = tokio::select! {
-        services = wait_for_all(&moved, &companions, &args.patience, invocation) => services?,
+        services = wait_for_all(&full_name, &companions, &args.wait, invocation) => services?,
         _ = tokio::signal::ctrl_c() => {
-            let cancel = format!("`clusterctl volume move --cancel {moved}` ends it");
+            let cancel = format!("`clusterctl volume move --cancel {full_name}` ends it");
             invocation.printer.message(&format!("detached; the move continues: {cancel}"));
-            return invocation.printer.data(&moved);
+            return invocation.printer.data(&full_name);
         }
     };
-    invocation.printer.data(&moved)?;
-    watch::wait_for_services(&services, &args.patience, invocation).await
+    invocation.printer.data(&full_name)?;
+    watch::wait_for_services(&services, &args.wait, invocation).await
 }
 
 /// Waits until the part and the parts that move with it are on one node, and returns the services that use them.

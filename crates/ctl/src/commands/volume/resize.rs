@@ -1,4 +1,6 @@
 //! Reports the result of increasing a volume's size.
+//!
+//! A *part* is one node-local instance of a volume.
 
 use std::time::{Duration, Instant};
 

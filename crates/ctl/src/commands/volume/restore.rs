@@ -2,6 +2,9 @@
 //!
 //! *Flow.* `source` finds the data to restore, `impact` describes the effects, and the user confirms. Only then is the
 //! request sent. It names exactly the confirmed data, so a backup that was created in the meantime is not used instead.
+//!
+//! A *part* is one node-local instance of a volume, and its *home* is the node that stores it. *Set-aside* data was
+//! replaced by a restore, rollback or takeover, and is kept for a limited time. A *ticket* is the id of one operation.
 
 mod backup_set;
 mod cancel;
@@ -79,7 +82,7 @@ pub struct VolumeRestoreArgs {
     output: OutputFormat,
 
     #[command(flatten)]
-    patience: WaitArgs,
+    wait: WaitArgs,
 }
 
 #[derive(Default, Serialize)]
@@ -156,7 +159,7 @@ pub async fn run(args: &VolumeRestoreArgs, invocation: &mut Invocation) -> Resul
             }
             progress => Ok(progress),
         };
-    let mut watcher = VolumeWatcher::from(&args.patience);
+    let mut watcher = VolumeWatcher::from(&args.wait);
     // The service that reads the dump can only be created after this command has returned.
     watcher.detach |= source.is_dump() && args.as_volume.is_some();
     let restored = watcher.wait_for_part(&response.part, invocation, check).await?;
@@ -187,7 +190,7 @@ pub async fn run(args: &VolumeRestoreArgs, invocation: &mut Invocation) -> Resul
     match target.volume.filter(|_| is_waiting && args.as_volume.is_none()) {
         Some(volume) => {
             let services = backup_set::affected_services(volume, &members, &volumes);
-            watch::wait_for_services(&services, &args.patience, invocation).await
+            watch::wait_for_services(&services, &args.wait, invocation).await
         }
         None => Ok(()),
     }
@@ -207,7 +210,7 @@ fn report_outcome(
     let mut asides = restored.set_aside.into_iter();
     let aside = asides.find(|aside| before.iter().all(|old| old.number != aside.number));
     let aside = aside.map(|aside| SetAsideView::new(&view.part, aside));
-    if !args.patience.is_quiet() {
+    if !args.wait.is_quiet() {
         invocation.printer.message(&success_message(&view.part, &restored.node, aside.as_ref()));
     }
     let set_aside = aside.map(|aside| aside.name);

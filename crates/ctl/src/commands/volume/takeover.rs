@@ -1,4 +1,7 @@
 //! `volume takeover VOLUME[/PART]`
+//!
+//! A *part* is one node-local instance of a volume. Its *home* is the node that stores it, and its *second copy* is its
+//! replica on another node. A *takeover* is a failover to the second copy. A *late* copy is a replica that is lagging.
 
 use cluster_client::Error;
 use cluster_input::duration;
@@ -41,7 +44,7 @@ pub struct VolumeTakeoverArgs {
     output: OutputFormat,
 
     #[command(flatten)]
-    patience: WaitArgs,
+    wait: WaitArgs,
 }
 
 #[derive(Serialize)]
@@ -73,7 +76,7 @@ pub async fn run(args: &VolumeTakeoverArgs, invocation: &mut Invocation) -> Resu
     };
     let response = client.take_over_volume(request).await?;
     let check = |_: &Volume, part: &VolumePart| takeover_progress(&full_name, &response.node, part);
-    let done = VolumeWatcher::from(&args.patience)
+    let done = VolumeWatcher::from(&args.wait)
         .wait_for_part(&full_name, invocation, check)
         .await?
         .is_some();
@@ -87,14 +90,14 @@ pub async fn run(args: &VolumeTakeoverArgs, invocation: &mut Invocation) -> Resu
     if !done {
         return Ok(());
     }
-    if !args.patience.is_quiet() {
+    if !args.wait.is_quiet() {
         invocation.printer.message(&format!(
             "{} is the home of {}",
             view.node,
             view.parts.join(", ")
         ));
     }
-    watch::wait_for_services(&volume.services, &args.patience, invocation).await
+    watch::wait_for_services(&volume.services, &args.wait, invocation).await
 }
 
 /// Returns the second copy if it can take over. This is checked before the prompt, so that the user does not confirm a
@@ -104,7 +107,8 @@ fn usable_copy<'a>(
     full_name: &str,
     part: &'a VolumePart,
 ) -> Result<&'a SecondCopy, Error> {
-    // A late copy may also take over from a home whose disk has failed, which only the managers know.
+    // A late copy is not rejected here while the home is up: the home's disk may have failed, which only the managers
+    // know.
     let is_late = part.second.as_ref().is_some_and(|second| second.is(CopyStatus::Late));
     if !(part.node_down || part.lost || is_late) {
         let error = Error::refused(format!("{}, the home of {full_name}, is not down", part.node));

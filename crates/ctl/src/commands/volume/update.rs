@@ -1,4 +1,6 @@
 //! `volume update VOLUME`
+//!
+//! A *part* is one node-local instance of a volume, and its *second copy* is its replica on another node.
 
 use std::time::{Duration, Instant};
 
@@ -49,7 +51,7 @@ pub struct VolumeUpdateArgs {
     protection: protection::ProtectionArgs,
 
     #[command(flatten)]
-    patience: WaitArgs,
+    wait: WaitArgs,
 }
 
 pub async fn run(args: &VolumeUpdateArgs, invocation: &mut Invocation) -> Result<(), Error> {
@@ -80,7 +82,7 @@ pub async fn run(args: &VolumeUpdateArgs, invocation: &mut Invocation) -> Result
     client.update_volume(UpdateVolumeRequest { name: args.name.clone(), spec: Some(spec) }).await?;
     invocation.printer.data(&args.name)?;
     if changes_storage && needs_btrfs {
-        let watcher = VolumeWatcher::from(&args.patience);
+        let watcher = VolumeWatcher::from(&args.wait);
         let mut unplaced_since = None;
         let check = |volume: &Volume| match protection_progress(&current, volume)? {
             OperationProgress::Done(warnings)
@@ -100,7 +102,7 @@ pub async fn run(args: &VolumeUpdateArgs, invocation: &mut Invocation) -> Result
         };
         warnings.iter().for_each(|line| invocation.printer.message(&format!("warning: {line}")));
         if current.parts.iter().any(|part| !protection::is_btrfs(part) && part.tasks > 0) {
-            watch::wait_for_services(&current.services, &args.patience, invocation).await?;
+            watch::wait_for_services(&current.services, &args.wait, invocation).await?;
         }
     }
     if args.size.is_some() {

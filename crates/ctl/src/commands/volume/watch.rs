@@ -1,4 +1,6 @@
 //! Waits for an operation on a volume by polling. The managers carry it out whether or not a client is waiting.
+//!
+//! A *part* is one node-local instance of a volume. A *ticket* is the id of one operation.
 
 use std::time::{Duration, Instant};
 
@@ -161,9 +163,9 @@ pub struct StartedOperation {
 }
 
 impl StartedOperation {
-    /// Returns `last` if it is the outcome of this operation. Only the last outcome is stored, so that of a later
-    /// attempt may have replaced it and counts too. The managers' clocks differ, so timestamps are compared only when
-    /// no operation is running.
+    /// Returns `last` if it is the outcome of this operation. Only the last outcome is stored, so the outcome of a
+    /// later attempt may have replaced ours, and is accepted too. The managers' clocks differ, so timestamps are
+    /// compared only when no operation is running.
     pub fn outcome(self, last: Option<&WorkOutcome>, is_busy: bool) -> Option<&WorkOutcome> {
         last.filter(|last| last.ticket == self.ticket || !is_busy && last.at_ms > self.at_ms)
     }

@@ -148,9 +148,9 @@ fn image_keeps_digest_until_client_changes_it() {
     let with_image = |image: &str| {
         let mut sent = inspect(&service);
         sent["TaskTemplate"]["ContainerSpec"]["Image"] = image.into();
-        let PreparedSpec { spec, resolve_tag: looks_up_tag, .. } =
+        let PreparedSpec { spec, resolve_tag, .. } =
             try_update(&service, &sent, API_VERSION).unwrap();
-        (to_docker::image(container(&stored_service(spec))), looks_up_tag)
+        (to_docker::image(container(&stored_service(spec))), resolve_tag)
     };
     let pinned = format!("docker.io/library/web:latest@{DIGEST}");
     let other = format!("web:latest@{}", DIGEST.replace('0', "f"));

@@ -45,6 +45,7 @@ pub async fn get_cluster(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         strategy: spec::strategy_to_str(cluster.strategy).to_owned(),
         object_version: cluster.version,
+        // A storm is the simultaneous loss of most nodes of a zone.
         storm: storm::detect(state, context.clock.now_ms())
             .map(|storm| storm.text)
             .unwrap_or_default(),

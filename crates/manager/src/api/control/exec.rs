@@ -47,6 +47,7 @@ pub(super) async fn start(
     start: pb::ExecStart,
     requests: BoxStream<'static, Result<pb::ExecRequest, Status>>,
 ) -> Result<ReceiverStream<Result<pb::ExecResponse, Status>>, ApiError> {
+    // A toolbox is a debug container that runs a program from another image next to the task.
     let (field, args) = match &start.toolbox {
         Some(toolbox) => ("toolbox.args", &toolbox.args),
         None => ("args", &start.args),

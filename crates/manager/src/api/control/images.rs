@@ -59,10 +59,11 @@ pub async fn try_pin(
             container.options.image_digest = Some(digest);
             Ok(None)
         }
-        DigestResolution::Loaded(LatestLoadedImage { digest, differing_nodes: elsewhere }) => {
+        DigestResolution::Loaded(LatestLoadedImage { digest, differing_nodes }) => {
             container.options.image_digest = Some(digest);
             let state = context.raft.view().state;
-            let outdated = state.nodes().filter(|node| elsewhere.contains(&node.id.to_string()));
+            let outdated =
+                state.nodes().filter(|node| differing_nodes.contains(&node.id.to_string()));
             let mut outdated: Vec<&str> = outdated.map(|node| node.name.as_str()).collect();
             outdated.sort_unstable();
             Ok((!outdated.is_empty()).then(|| digest_mismatch_warning(&container.image, &outdated)))

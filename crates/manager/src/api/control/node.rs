@@ -207,8 +207,8 @@ pub async fn remove_node(
     Ok(pb::RemoveNodeResponse { id: id.to_string(), certificates, set_aside })
 }
 
-/// Builds an error that lists the data which would be lost with the node separately from the data that has a second
-/// copy.
+/// Builds the error for removing a node that holds volume data. The error lists the parts (node-local instances of a
+/// volume) that exist only on this node separately from the parts that have a second copy (replica) on another node.
 fn data_loss_error(state: &State, node: NodeId) -> Option<ApiError> {
     const NAMES_MAX: usize = 5;
     let (mut only_copies, mut replicated) = (Vec::new(), Vec::new());
@@ -237,7 +237,8 @@ fn data_loss_error(state: &State, node: NodeId) -> Option<ApiError> {
     (!clauses.is_empty()).then(|| ApiError::new(Code::HasData, message))
 }
 
-/// Returns the names of the set-aside data on a node.
+/// Returns the names of the set-aside data on a node: earlier contents of a volume that were kept when they were
+/// replaced.
 fn set_aside_on(state: &cluster_model::State, node: NodeId) -> Vec<String> {
     const NAMES_MAX: usize = 1000;
     let mut names = Vec::new();

@@ -27,13 +27,12 @@ pub struct RouteTlsStatus {
 }
 
 pub fn status(state: &State, route: &Route, date_ms: u64) -> RouteTlsStatus {
-    let acme::RouteCertificateStatus { problem, is_pending: is_awaited } =
-        acme::status(state, route, date_ms);
+    let acme::RouteCertificateStatus { problem, is_pending } = acme::status(state, route, date_ms);
     let serving = state.certificates().served_for(&route.host).filter(|_| route.is_https());
     RouteTlsStatus {
         certificate: serving.map(|(_, certificate)| to_pb(certificate)),
         problem,
-        is_pending: is_awaited,
+        is_pending,
     }
 }
 

@@ -48,7 +48,7 @@ pub async fn update_security(
 ) -> Result<pb::UpdateSecurityResponse, ApiError> {
     let mut response = pb::UpdateSecurityResponse::default();
     if let Some(seconds) = request.cert_validity_s {
-        change(context, SecurityCommand::SetCertValidity { seconds }).await?;
+        propose_change(context, SecurityCommand::SetCertValidity { seconds }).await?;
         tracing::info!(seconds, "certificate validity changed");
     }
     match request.autolock {
@@ -62,13 +62,13 @@ pub async fn update_security(
             };
         }
         Some(false) => {
-            change(context, SecurityCommand::SetUnlockKey { key: None }).await?;
+            propose_change(context, SecurityCommand::SetUnlockKey { key: None }).await?;
             tracing::info!("autolock disabled");
         }
         None => {}
     }
     if request.rotate_data_keys {
-        change(context, SecurityCommand::RotateDataKeys).await?;
+        propose_change(context, SecurityCommand::RotateDataKeys).await?;
         tracing::info!("data key rotation requested");
     }
     Ok(response)
@@ -91,7 +91,8 @@ pub async fn get_unlock_key(
 
 async fn new_unlock_key(context: &ManagerContext) -> Result<String, ApiError> {
     let key = UnlockKey::generate().map_err(|error| internal_error(&error))?.expose();
-    change(context, SecurityCommand::SetUnlockKey { key: Some(Secret::new(key.clone())) }).await?;
+    propose_change(context, SecurityCommand::SetUnlockKey { key: Some(Secret::new(key.clone())) })
+        .await?;
     tracing::info!("new unlock key set");
     Ok(key)
 }
@@ -102,7 +103,7 @@ pub async fn rotate_ca(
 ) -> Result<pb::RotateCaResponse, ApiError> {
     let view = context.read(false).await?;
     if request.force && view.state.rotation().is_some() {
-        change(context, SecurityCommand::ForceCa).await?;
+        propose_change(context, SecurityCommand::ForceCa).await?;
         tracing::warn!("CA rotation forced; no longer waiting for unreachable nodes");
         return Ok(pb::RotateCaResponse {});
     }
@@ -122,16 +123,16 @@ pub async fn rotate_ca(
         manager_token: token().map_err(|error| internal_error(&error))?,
         at_ms: context.clock.now_ms(),
     };
-    change(context, SecurityCommand::RotateCa(Box::new(new))).await?;
+    propose_change(context, SecurityCommand::RotateCa(Box::new(new))).await?;
     if request.force {
-        change(context, SecurityCommand::ForceCa).await?;
+        propose_change(context, SecurityCommand::ForceCa).await?;
     }
     tracing::warn!(force = request.force, "CA rotation started");
     Ok(pb::RotateCaResponse {})
 }
 
 /// Proposes a change of the security settings.
-async fn change(context: &ManagerContext, change: SecurityCommand) -> Result<(), ApiError> {
+async fn propose_change(context: &ManagerContext, change: SecurityCommand) -> Result<(), ApiError> {
     context.propose(Command::Secure(change)).await.map(drop)
 }
 

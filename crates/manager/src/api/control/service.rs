@@ -52,8 +52,8 @@ pub async fn create_service(
     Ok(pb::CreateServiceResponse { id: id.to_string(), version: index, ports, warnings })
 }
 
-/// Returns the timestamp of a write. Scheduled services use the wall clock, because their launches are computed from
-/// it.
+/// Returns the timestamp of a write. Scheduled services use the wall clock, because the times of their launches (runs)
+/// are computed from this timestamp.
 fn write_time_ms(context: &ManagerContext, spec: &ServiceSpec) -> u64 {
     match spec.job.schedule {
         Some(_) => context.clock.date_ms(),

@@ -36,7 +36,7 @@ pub async fn create_user(
         not_after: expiry_of(&chain)?,
         cert_validity_s,
     };
-    change(context, UserChange::Create { name: name.clone(), user }).await?;
+    propose_change(context, UserChange::Create { name: name.clone(), user }).await?;
     tracing::info!(name, "created a user");
     let (ca, cluster_name) = (state.trusted_cas(), cluster.name.clone());
     Ok(pb::CreateUserResponse { chain, ca, cluster_name })
@@ -83,7 +83,7 @@ pub async fn revoke_user(
     } else {
         UserChange::Revoke { name: name.clone() }
     };
-    change(context, revoke).await?;
+    propose_change(context, revoke).await?;
     tracing::info!(name, "revoked a user");
     Ok(pb::RevokeUserResponse {})
 }
@@ -100,12 +100,12 @@ pub async fn renew_user(
     let validity_s = user.cert_validity_s.unwrap_or_else(|| state.cert_validity_s());
     let chain = sign_for(state, csr, subject, Some(name), validity_s)?;
     let (name, id, not_after) = (name.to_owned(), user.id, expiry_of(&chain)?);
-    change(context, UserChange::Renew { name, id, not_after }).await?;
+    propose_change(context, UserChange::Renew { name, id, not_after }).await?;
     Ok(chain)
 }
 
 /// Proposes a change of the users.
-async fn change(context: &ManagerContext, change: UserChange) -> Result<(), ApiError> {
+async fn propose_change(context: &ManagerContext, change: UserChange) -> Result<(), ApiError> {
     context.propose(Command::ChangeUsers(change)).await.map(drop)
 }
 

@@ -1,7 +1,9 @@
 //! Handlers for volumes. Volumes that are created with a service are handled in `service::related_objects`.
 //!
 //! A *part* is one node-local instance of a volume, its *home* is the node that stores it, and its *second copy* is its
-//! replica on another node. A *plain* volume was created by a release that had no volume objects.
+//! replica on another node. The *epoch* numbers the copies of a part, and is 0 until an import has finished. A *ticket*
+//! is the random id of one operation. A part's *companions* are the other parts that its tasks mount. A *plain* volume
+//! was created by a release that had no volume objects.
 
 mod backup_sets;
 pub mod backups;

@@ -1,4 +1,5 @@
-//! Requests from keepers the last lines of tasks whose nodes are unreachable.
+//! Requests the last log lines of tasks whose nodes are unreachable from their *keepers*: other workers that store a
+//! copy of these lines.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,9 +2,10 @@
 //! before their slot or their data moves elsewhere, so only a ready node gets one.
 //!
 //! *Guarantees*: most heartbeats are acknowledged once this manager has been in contact with the leader after the
-//! heartbeat, and its state shows the node as ready. That state may be stale. For a node with a leased part, the leader
-//! must therefore confirm after the heartbeat that the local state is current. Such a node is declared down only after
-//! it has sent every heartbeat that was acknowledged.
+//! heartbeat, and the local state shows the node as ready. That state may be stale, which is unsafe for a node with a
+//! *leased part*: replicated volume data whose containers are stopped when neither a manager nor the replica responds.
+//! For such a node, the leader must confirm after the heartbeat that the local state is current. The node is thus
+//! declared down only after it has sent every heartbeat that was acknowledged.
 //!
 //! The leader's confirmation is also required until the session's state has been current once. Volume work waits for
 //! that too, because it has no version stamp and a worker must never receive older work than it already has.

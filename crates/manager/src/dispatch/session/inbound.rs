@@ -8,8 +8,8 @@ use cluster_model::ingress::IngressChange;
 use cluster_model::legacy::messages::NoticeKind;
 use cluster_model::{Command, NodeDescription, NodeState, State};
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Out;
-use cluster_pb::dispatcher::v1::worker_message::Item as In;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
+use cluster_pb::dispatcher::v1::worker_message::Item as FromWorker;
 use cluster_wire::{ApiError, Code, dispatch as wire};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
@@ -107,7 +107,7 @@ impl<'a> InboundHandler<'a> {
                     self.committed.send_replace(sequence?);
                 }
                 sequence = self.heartbeats.next_ack() => {
-                    let ack = Out::Heard(pb::Heard { sequence });
+                    let ack = ToWorker::Heard(pb::Heard { sequence });
                     // If the queue is full, the worker's next heartbeat is acknowledged instead.
                     let _ = self.out.try_send(Ok(pb::ManagerMessage { item: Some(ack) }));
                     // Send any pending acknowledgement of reports along with this message.
@@ -179,49 +179,49 @@ impl<'a> InboundHandler<'a> {
     ) -> Result<Option<CommitFuture>, ApiError> {
         let (live_nodes, node) = (&self.dispatch.live_nodes, self.worker.node);
         match message.item {
-            Some(In::Acknowledge(acknowledge)) => {
+            Some(FromWorker::Acknowledge(acknowledge)) => {
                 live_nodes.record_ack(node, acknowledge.endpoints_version);
             }
-            Some(In::Heartbeat(heartbeat)) => {
+            Some(FromWorker::Heartbeat(heartbeat)) => {
                 live_nodes.record_seen(node);
                 if heartbeat.sequence > 0 {
                     self.heartbeats.on_heartbeat(heartbeat.sequence);
                 }
                 self.update_health(&heartbeat.trouble);
             }
-            Some(In::Report(report)) => {
+            Some(FromWorker::Report(report)) => {
                 live_nodes.record_seen(node);
                 return Ok(Some(self.report(report, pending)?));
             }
-            Some(In::Hello(_)) => {
+            Some(FromWorker::Hello(_)) => {
                 return Err(ApiError::new(Code::InvalidField, "hello came twice"));
             }
-            Some(In::ImageReply(reply)) => {
+            Some(FromWorker::ImageReply(reply)) => {
                 live_nodes.record_seen(node);
                 self.dispatch.images.handle_reply(node, reply);
             }
-            Some(In::VolumeReport(report)) => {
+            Some(FromWorker::VolumeReport(report)) => {
                 live_nodes.record_seen(node);
                 let dispatch = self.dispatch.clone();
                 tokio::spawn(async move { volumes::record_report(&dispatch, node, report).await });
             }
-            Some(In::KeptImagesWanted(_)) => {
+            Some(FromWorker::KeptImagesWanted(_)) => {
                 live_nodes.record_seen(node);
                 let images_to_keep = images::images_to_keep(&self.dispatch.raft.view().state);
                 // If the queue is full, the worker repeats its request.
-                let item = Some(Out::KeptImages(images_to_keep));
+                let item = Some(ToWorker::KeptImages(images_to_keep));
                 let _ = self.out.try_send(Ok(pb::ManagerMessage { item }));
             }
-            Some(In::IngressStatus(status)) => {
+            Some(FromWorker::IngressStatus(status)) => {
                 self.ingress_error = Some(status.trouble.chars().take(MAX_ERROR_CHARS).collect());
             }
-            Some(In::Load(load)) => {
+            Some(FromWorker::Load(load)) => {
                 self.dispatch.loads.set_session(self.session, loads::decode(load.requests));
             }
-            Some(In::LogReport(report)) => {
+            Some(FromWorker::LogReport(report)) => {
                 self.dispatch.log_targets.record_report(node, self.session, report);
             }
-            Some(In::Usage(usage)) => self.dispatch.usage.record(node, self.session, usage),
+            Some(FromWorker::Usage(usage)) => self.dispatch.usage.record(node, self.session, usage),
             // A newer worker may send unknown messages. They still show that it is alive.
             None => live_nodes.record_seen(node),
         }

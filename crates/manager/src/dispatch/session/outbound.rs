@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use cluster_model::ClusterVersion;
 use cluster_model::{ServiceId, State, StatusReport, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Out;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_wire::assignment_state::AssignmentState;
 use cluster_wire::{ApiError, Code};
 use tokio::sync::{broadcast, mpsc, watch};
@@ -46,7 +46,7 @@ pub(super) struct OutboundHandler<'a> {
     /// The worker's volume work, as last sent.
     volume_work: Option<pb::VolumeWork>,
     log_orders: Option<Arc<pb::LogOrders>>,
-    /// The keeper of the worker's last lines, as last sent.
+    /// The keeper (another worker that stores this worker's last log lines), as last sent.
     keeper: Option<pb::Keeper>,
     /// The endpoints version that was last sent in a `Withdrawn` message, which means that all workers have
     /// acknowledged it.
@@ -108,7 +108,7 @@ impl<'a> OutboundHandler<'a> {
         assignments_digest: Vec<u8>,
         mut endpoints: broadcast::Receiver<EndpointDelta>,
         mut committed: watch::Receiver<u64>,
-        mut requests: mpsc::Receiver<Out>,
+        mut requests: mpsc::Receiver<ToWorker>,
     ) -> Result<(), ApiError> {
         let mut withdrawn = self.dispatch.endpoints.watch_withdrawn();
         Box::pin(self.send_initial_state(assignments_digest)).await?;
@@ -163,7 +163,7 @@ impl<'a> OutboundHandler<'a> {
 
     async fn acknowledge_reports(&mut self) -> Result<(), ApiError> {
         let sequence = self.report_acks.take();
-        self.enqueue(Out::Reported(pb::Reported { sequence })).await
+        self.enqueue(ToWorker::Reported(pb::Reported { sequence })).await
     }
 
     /// Sends the endpoints version that all workers have acknowledged, if a task on this worker waits for it.
@@ -178,7 +178,7 @@ impl<'a> OutboundHandler<'a> {
     async fn send_withdrawn(&mut self, version: u64) -> Result<(), ApiError> {
         self.awaited_versions.retain(|awaited| *awaited > version);
         self.withdrawn_version = version;
-        self.send(Out::Withdrawn(pb::Withdrawn { version })).await
+        self.send(ToWorker::Withdrawn(pb::Withdrawn { version })).await
     }
 
     async fn send_welcome(&mut self, state: &State) -> Result<(), ApiError> {
@@ -186,7 +186,7 @@ impl<'a> OutboundHandler<'a> {
             return Err(ApiError::new(Code::Bootstrapped, "the cluster is not bootstrapped yet"));
         };
         let name = state.node(self.worker.node).map(|node| node.name.clone()).unwrap_or_default();
-        self.send(Out::Welcome(pb::Welcome {
+        self.send(ToWorker::Welcome(pb::Welcome {
             heartbeat_period_ms: cluster.heartbeat_period_ms,
             lease_ms: cluster.lease_ms,
             node_name: name,
@@ -240,12 +240,12 @@ impl<'a> OutboundHandler<'a> {
             if !self.serves_routes {
                 message.ingress = None;
             }
-            self.send(Out::Endpoints(message)).await?;
+            self.send(ToWorker::Endpoints(message)).await?;
         }
         Ok(())
     }
 
-    async fn send(&mut self, item: Out) -> Result<(), ApiError> {
+    async fn send(&mut self, item: ToWorker) -> Result<(), ApiError> {
         self.enqueue(item).await?;
         if self.report_acks.is_pending() {
             self.acknowledge_reports().await?;
@@ -253,7 +253,7 @@ impl<'a> OutboundHandler<'a> {
         Ok(())
     }
 
-    async fn enqueue(&self, item: Out) -> Result<(), ApiError> {
+    async fn enqueue(&self, item: ToWorker) -> Result<(), ApiError> {
         let message = Ok(pb::ManagerMessage { item: Some(item) });
         match timeout(SEND_TIMEOUT, self.out.send(message)).await {
             Ok(Ok(())) => Ok(()),

@@ -1,4 +1,5 @@
-//! Adds the other members of a backup set to a worker's assignments.
+//! Adds the other members of a backup set to a worker's assignments. A *backup set* consists of the parts (node-local
+//! instances of volumes) that are backed up at the same point in time.
 
 use std::cell::LazyCell;
 

@@ -16,7 +16,7 @@ pub struct VolumeIndex(Mutex<VolumeIndexInner>);
 struct VolumeIndexInner {
     state: State,
     /// Volume names by node. Volumes with a restore are also listed under `None`, which means all nodes, because their
-    /// tasks may be on a former home.
+    /// tasks may still be on a node that no longer stores the data.
     names: BTreeMap<Option<NodeId>, BTreeSet<String>>,
 }
 

@@ -1,4 +1,8 @@
-//! Builds a worker's work for second copies (replicas of parts), backups and restores.
+//! Builds a worker's work for replication, backups and restores.
+//!
+//! A *part* is one node-local instance of a volume. Its *home* node (the primary) replicates it to a *second copy* (the
+//! secondary). An *epoch* identifies one copy of a part, and a *ticket* one operation. *Set-aside* data is earlier
+//! content that was kept when it was replaced.
 
 use std::collections::BTreeSet;
 
@@ -109,8 +113,7 @@ fn primary_work(
 }
 
 fn secondary_work(state: &State, part: NamedPart<'_>, secondary: &SecondCopy) -> pb::HoldPart {
-    // If the home is not down but its file system has failed, it still reports to the managers, and they wait for it to
-    // stop.
+    // A home whose file system has failed is not down. It still reports to the managers, which wait for it to stop.
     let home_has_stopped =
         secondary.takeover.as_ref().is_some_and(|takeover| takeover.cause != TakeoverCause::Down);
     pb::HoldPart {
@@ -129,13 +132,13 @@ fn secondary_work(state: &State, part: NamedPart<'_>, secondary: &SecondCopy) ->
 }
 
 fn backup_work(state: &State, part: NamedPart<'_>, node: NodeId) -> Option<pb::BackUpPart> {
-    let NamedPart { volume_name: name, volume, record: kept, .. } = part;
-    let run = kept.backups.run.as_ref().filter(|run| run.node == node)?;
-    let quiesced = backup_sets::quiesced_parts(state, kept, run);
+    let NamedPart { volume_name: name, volume, record, .. } = part;
+    let run = record.backups.run.as_ref().filter(|run| run.node == node)?;
+    let quiesced = backup_sets::quiesced_parts(state, record, run);
     if quiesced.iter().any(|part| part.is_attached()) {
         return None;
     }
-    let secondary = kept.second.as_ref().filter(|secondary| secondary.node == node);
+    let secondary = record.second.as_ref().filter(|secondary| secondary.node == node);
     let protection = &volume.spec.protection;
     let BackupRetention { last, hourly, daily, weekly, monthly, yearly } =
         protection.backup_keep.unwrap_or(BackupRetention::DEFAULT).with_default_last();
@@ -150,28 +153,31 @@ fn backup_work(state: &State, part: NamedPart<'_>, node: NodeId) -> Option<pb::B
         .into(),
         repository: Some(repository(state, name, part.part_name)),
         from: Some(
-            part.stored_copy(secondary.map_or(kept.epoch, |secondary| secondary.epoch), kept.form),
+            part.stored_copy(
+                secondary.map_or(record.epoch, |secondary| secondary.epoch),
+                record.form,
+            ),
         ),
         keep: Some(pb::KeepBackups { last, hourly, daily, weekly, monthly, yearly }),
         command: run.task.map(|_| protection.backup_command.clone()).unwrap_or_default(),
         task_id: run.task.map(|task| task.to_string()).unwrap_or_default(),
         stopped: !quiesced.is_empty(),
-        subset: kept.backups.checks % CHECK_SUBSETS + 1,
-        newest: kept.backups.last.as_ref().map(|last| last.id.clone()).unwrap_or_default(),
+        subset: record.backups.checks % CHECK_SUBSETS + 1,
+        newest: record.backups.last.as_ref().map(|last| last.id.clone()).unwrap_or_default(),
         set: run.set.iter().map(ToString::to_string).collect(),
         target_has_backups: state.target_has_backups(),
     })
 }
 
 fn restore_work(state: &State, part: NamedPart<'_>, node: NodeId) -> Option<pb::RestorePart> {
-    let NamedPart { volume, record: kept, .. } = part;
-    let restore = kept
+    let NamedPart { volume, record, .. } = part;
+    let restore = record
         .restore
         .as_ref()
         .filter(|pending| pending.node == Some(node) && !pending.set.is_staged)?;
     let task = match restore.is_dump() {
-        true => Some(serving_task(state, volume, kept)?),
-        false if kept.is_attached() => return None,
+        true => Some(serving_task(state, volume, record)?),
+        false if record.is_attached() => return None,
         false => None,
     };
     let from_copy = |copies: &[_], snapshot, set_aside| {
@@ -198,7 +204,7 @@ fn restore_work(state: &State, part: NamedPart<'_>, node: NodeId) -> Option<pb::
         ticket: restore.ticket,
         to: Some(part.stored_copy(restore.epoch, restore.form)),
         source: Some(source),
-        set_aside: if restore.epoch == kept.epoch { restore.sets_aside } else { 0 },
+        set_aside: if restore.epoch == record.epoch { restore.sets_aside } else { 0 },
     })
 }
 

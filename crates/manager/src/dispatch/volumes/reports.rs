@@ -1,5 +1,8 @@
 //! Converts a worker's report on second copies, snapshots, backups and restores into state changes. Workers resend
 //! their reports, so only new information from the node that owns the work is recorded.
+//!
+//! A *part* is one node-local instance of a volume, its *home* is the node that stores it, and its *second copy* is a
+//! replica on another node. A *takeover* is the failover to that replica. A *ticket* is the id of one operation.
 
 use cluster_model::volume::backups::BackupRecord;
 use cluster_model::volume::change::{DataChange, PartChange};

@@ -5,7 +5,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use cluster_daemon::run_blocking;
 use cluster_model::cluster::Secret;
 use cluster_model::ingress::AcmeBinding;
-use cluster_model::ingress::certificates::{AcmeAccount as Stored, CertificateChange};
+use cluster_model::ingress::certificates::{AcmeAccount as StoredAccount, CertificateChange};
 use cluster_planner::acme::AcmeJobOutcome;
 use instant_acme::{Account, ExternalAccountKey, NewAccount};
 use tokio::sync::Mutex;
@@ -49,7 +49,7 @@ impl AccountManager {
         let binding = host.settings().binding.as_ref();
         // Users remove an external account binding after it was used, so only a different binding requires a new
         // account.
-        let matches_binding = |account: &&Stored| {
+        let matches_binding = |account: &&StoredAccount| {
             binding.is_none_or(|new| Some(&new.key_id) == account.binding_key_id.as_ref())
         };
         let Some(existing) = stored.as_ref().filter(matches_binding) else {
@@ -83,7 +83,7 @@ impl AccountManager {
                 let latest = stored_account(host)
                     .filter(|current| current.url == existing.url)
                     .ok_or(JobInterrupted)?;
-                let account = Some(Stored { email, ..latest });
+                let account = Some(StoredAccount { email, ..latest });
                 host.propose(CertificateChange::SetAccount { directory, before, account }).await?;
             }
             Err(failure) if failure.is_bad_nonce() => return Err(JobInterrupted),
@@ -99,12 +99,12 @@ impl AccountManager {
 }
 
 /// Returns the stored account from the latest state, because another job may have created it.
-pub fn stored_account(host: &HostJob) -> Option<Stored> {
+pub fn stored_account(host: &HostJob) -> Option<StoredAccount> {
     let state = host.context.raft.view().state;
     state.certificates().account(host.settings().directory_url()).cloned()
 }
 
-pub async fn load(stored: &Stored, http: &AcmeHttpClient) -> Result<Account, AcmeError> {
+pub async fn load(stored: &StoredAccount, http: &AcmeHttpClient) -> Result<Account, AcmeError> {
     let key = hex::decode(stored.key.expose()).map_err(|_| instant_acme::Error::KeyRejected)?;
     let builder = Account::builder_with_http(Box::new(http.clone()));
     Ok(builder.from_parts(stored.url.clone(), key.into(), stored.directory.clone()).await?)
@@ -136,7 +136,7 @@ async fn create(
         failure if failure.is_temporary(http.last_response()) => failure,
         failure => AcmeError::Settings(format!("no account: {}", failure.user_message(&directory))),
     })?;
-    let stored = Stored {
+    let stored = StoredAccount {
         directory: directory.clone(),
         url: account.id().to_owned(),
         key: Secret::new(hex::encode(credentials.private_key().secret_pkcs8_der())),

@@ -9,7 +9,7 @@ use cluster_identity::SecretPem;
 use cluster_identity::routes::{CertificateChain, new_key, signing_request};
 use cluster_model::cluster::Secret;
 use cluster_model::ingress::certificates::{
-    AcmeChallenge, AcmeOrder as Stored, CertificateSource, IssuanceStep,
+    AcmeChallenge, AcmeOrder as StoredOrder, CertificateSource, IssuanceStep,
 };
 use cluster_planner::acme::{AcmeJobOutcome, failed_order};
 use instant_acme::{
@@ -118,7 +118,7 @@ async fn resume_order(
     account: &Account,
     http: &AcmeHttpClient,
 ) -> Result<Option<Order>, AcmeError> {
-    let is_reusable = |order: &&Stored| {
+    let is_reusable = |order: &&StoredOrder| {
         order.account_url == account.id() && order.profile == host.settings().profile
     };
     let Some(stored) = host.issuance.order.as_ref().filter(is_reusable) else { return Ok(None) };
@@ -159,7 +159,7 @@ async fn create_order(
     if order.url().len() > MAX_URL_BYTES {
         return Err(AcmeError::Order("the CA's URL of the order is too long".to_owned()));
     }
-    let stored = Stored {
+    let stored = StoredOrder {
         url: order.url().to_owned(),
         account_url: account.id().to_owned(),
         profile,

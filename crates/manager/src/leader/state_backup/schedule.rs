@@ -13,7 +13,7 @@ const MAX_DOUBLINGS: u32 = 4;
 pub struct StateFingerprint {
     /// The target and its credentials.
     pub access: u64,
-    /// The newest backups of parts.
+    /// The newest backups of volume data.
     pub backups: u64,
     /// Services, volumes, secrets and configs.
     pub specs: u64,

@@ -23,13 +23,13 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
     let cluster = state.cluster().map_or("", |cluster| cluster.name.as_str());
     line("cluster", &format!("{cluster} (id {})", source.cluster_id));
     match &source.kind {
-        SourceKind::Data { survivor: was, .. } => {
+        SourceKind::Data { survivor, .. } => {
             line(
                 "from",
                 &format!(
                     "the data of manager {} (id {}) in {}",
-                    was.name,
-                    was.id,
+                    survivor.name,
+                    survivor.id,
                     cli.data_dir.display()
                 ),
             );
@@ -152,7 +152,7 @@ pub fn backup_summary(source: &RecoverySource, recovered: &State) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Describes how each part is recovered after the loss of all hosts.
+/// Describes how each part (node-local instance of a volume) is recovered after the loss of all hosts.
 pub fn volume_summary(state: &State) -> String {
     let mut text =
         "All workers are removed; they must be off for good. The data of volumes:\n".to_owned();

@@ -55,7 +55,7 @@ pub fn stage(data_dir: &Path, source: &RecoverySource, state: &State) -> anyhow:
     let staging = data_dir.join(STAGING_DIR);
     // `finish_swap` has already removed the leftovers of an earlier recovery.
     fs::create_dir(&staging).with_context(|| format!("cannot create {}", staging.display()))?;
-    let RecoverySource { cluster_id, node_id, manager, log_start: begins, .. } = source;
+    let RecoverySource { cluster_id, node_id, manager, log_start, .. } = source;
     let cluster = state.cluster().context("there is no cluster in the state")?;
     let raft = raft_dir(&staging);
     // After a recovery from a snapshot, autolock is applied only once the manager runs and has loaded the state.
@@ -66,7 +66,7 @@ pub fn stage(data_dir: &Path, source: &RecoverySource, state: &State) -> anyhow:
     }
     let ring = Some(keys.ring());
     let voter = (*node_id, manager.address.as_str());
-    offline::create(&raft, *cluster_id, voter, state, *begins, ring.clone())
+    offline::create(&raft, *cluster_id, voter, state, *log_start, ring.clone())
         .with_context(|| format!("cannot write {}", raft.display()))?;
     let written = offline::read(&raft, *cluster_id, *node_id, ring)?;
     if state_hash(&written.state)? != state_hash(state)? {

@@ -9,8 +9,8 @@ use cluster_pb::control::v1::control_client::ControlClient;
 use cluster_pb::control::v1::{ExecRequest, GetNodeRequest};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
-use cluster_pb::dispatcher::v1::manager_message::Item as Heard;
-use cluster_pb::dispatcher::v1::worker_message::Item as Said;
+use cluster_pb::dispatcher::v1::manager_message::Item as FromManager;
+use cluster_pb::dispatcher::v1::worker_message::Item as ToManager;
 use cluster_pb::types::v1 as types;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -77,7 +77,7 @@ impl FakeWorker {
     pub async fn open_session(&self, manager: &ManagerProcess) -> WorkerSession {
         let channel = channel(&manager.address, &self.identity);
         let (outbound, receiver) = mpsc::channel(64);
-        outbound.send(to_message(Said::Hello(self.hello()))).await.unwrap();
+        outbound.send(to_message(ToManager::Hello(self.hello()))).await.unwrap();
         let inbound = DispatcherClient::new(channel.clone())
             .session(ReceiverStream::new(receiver))
             .await
@@ -117,7 +117,7 @@ impl FakeWorker {
     }
 }
 
-fn to_message(item: Said) -> pb::WorkerMessage {
+fn to_message(item: ToManager) -> pb::WorkerMessage {
     pb::WorkerMessage { item: Some(item) }
 }
 
@@ -125,7 +125,8 @@ async fn send_heartbeats(outbound: mpsc::Sender<pb::WorkerMessage>) {
     let mut interval = tokio::time::interval(Duration::from_millis(200));
     loop {
         interval.tick().await;
-        if outbound.send(to_message(Said::Heartbeat(pb::Heartbeat::default()))).await.is_err() {
+        if outbound.send(to_message(ToManager::Heartbeat(pb::Heartbeat::default()))).await.is_err()
+        {
             return;
         }
     }
@@ -176,12 +177,12 @@ impl WorkerView {
         self.assignments.get(task).map(|assignment| assignment.desired_state.as_str())
     }
 
-    fn apply_message(&mut self, item: Heard) {
+    fn apply_message(&mut self, item: FromManager) {
         match item {
-            Heard::Welcome(welcome) => self.welcome = Some(welcome),
-            Heard::Managers(managers) => self.managers = managers.addresses,
-            Heard::Assignments(message) => self.apply_assignments(message),
-            Heard::Endpoints(message) => {
+            FromManager::Welcome(welcome) => self.welcome = Some(welcome),
+            FromManager::Managers(managers) => self.managers = managers.addresses,
+            FromManager::Assignments(message) => self.apply_assignments(message),
+            FromManager::Endpoints(message) => {
                 if message.full {
                     self.backends.clear();
                     self.routed.clear();
@@ -211,28 +212,28 @@ impl WorkerView {
                 }
                 self.endpoints_version = Some(message.version);
             }
-            Heard::Withdrawn(withdrawn) => {
+            FromManager::Withdrawn(withdrawn) => {
                 assert!(
                     withdrawn.version >= self.withdrawn_version,
                     "the withdrawn version decreased"
                 );
                 self.withdrawn_version = withdrawn.version;
             }
-            Heard::Heard(_) => {}
-            Heard::Trust(trust) => self.trust = Some(trust),
-            Heard::Reported(reported) => self.acked_report = reported.sequence,
-            Heard::Keeper(keeper) => self.keeper = keeper,
-            Heard::LogRequest(request) => self.log_requests.push(request),
-            Heard::ImageRequest(request) => self.image_requests.push(request),
-            Heard::ExecOffer(offer) => self.exec_offers.push(offer),
-            Heard::WatchUsage(watch) => self.watches.push(watch),
-            Heard::Logins(logins) => {
+            FromManager::Heard(_) => {}
+            FromManager::Trust(trust) => self.trust = Some(trust),
+            FromManager::Reported(reported) => self.acked_report = reported.sequence,
+            FromManager::Keeper(keeper) => self.keeper = keeper,
+            FromManager::LogRequest(request) => self.log_requests.push(request),
+            FromManager::ImageRequest(request) => self.image_requests.push(request),
+            FromManager::ExecOffer(offer) => self.exec_offers.push(offer),
+            FromManager::WatchUsage(watch) => self.watches.push(watch),
+            FromManager::Logins(logins) => {
                 self.logins = logins.logins.into_iter().map(|login| login.registry).collect();
             }
-            Heard::TaskFile(file) => self.files.push(file.content),
-            Heard::VolumeWork(work) => self.volume_work = work,
-            Heard::LogOrders(orders) => self.log_orders = orders.targets,
-            Heard::KeptImages(_) | Heard::Scraping(_) => {}
+            FromManager::TaskFile(file) => self.files.push(file.content),
+            FromManager::VolumeWork(work) => self.volume_work = work,
+            FromManager::LogOrders(orders) => self.log_orders = orders.targets,
+            FromManager::KeptImages(_) | FromManager::Scraping(_) => {}
         }
     }
 
@@ -285,11 +286,11 @@ impl WorkerSession {
         self.heartbeat_task = tokio::spawn(send_heartbeats(self.outbound.clone()));
     }
 
-    async fn send_item(&self, item: Said) {
+    async fn send_item(&self, item: ToManager) {
         self.outbound.send(to_message(item)).await.unwrap();
     }
 
-    pub async fn send(&self, item: Said) {
+    pub async fn send(&self, item: ToManager) {
         self.outbound.send(to_message(item)).await.unwrap();
     }
 
@@ -298,7 +299,7 @@ impl WorkerSession {
     }
 
     pub async fn acknowledge(&self, endpoints_version: u64) {
-        self.send_item(Said::Acknowledge(pb::Acknowledge { endpoints_version })).await;
+        self.send_item(ToManager::Acknowledge(pb::Acknowledge { endpoints_version })).await;
     }
 
     /// Waits for an image request, replies to it, and returns the request.
@@ -306,14 +307,14 @@ impl WorkerSession {
         self.wait_for("an image request", |view| !view.image_requests.is_empty()).await;
         let request = self.view.image_requests.remove(0);
         let request_id = request.request_id.clone();
-        self.send_item(Said::ImageReply(pb::ImageReply { request_id, ..reply })).await;
+        self.send_item(ToManager::ImageReply(pb::ImageReply { request_id, ..reply })).await;
         request
     }
 
-    /// Reports that the volume copy with this ticket has finished.
+    /// Reports that the transfer of volume data with this ticket (operation id) has finished.
     pub async fn report_copied(&self, ticket: u64, last: bool) {
         let copied = vec![pb::CopiedPart { ticket, last, error: String::new() }];
-        self.send_item(Said::VolumeReport(pb::VolumeReport {
+        self.send_item(ToManager::VolumeReport(pb::VolumeReport {
             copied,
             discarded: Vec::new(),
             ..Default::default()
@@ -351,7 +352,7 @@ impl WorkerSession {
         self.sequence += 1;
         let report = pb::Report { sequence: self.sequence, tasks, now_ms: None };
         self.sent_reports.push(report.clone());
-        self.send_item(Said::Report(report)).await;
+        self.send_item(ToManager::Report(report)).await;
         self.sequence
     }
 

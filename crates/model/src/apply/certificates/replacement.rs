@@ -1,5 +1,5 @@
-//! Retires, withdraws and revokes certificates. Unless a certificate is withdrawn, it is served until its successor has
-//! been issued.
+//! Retires, withdraws and revokes certificates. A *retired* or replaced certificate is served until its successor has
+//! been issued. A *withdrawn* certificate is no longer served from that moment on.
 
 use std::sync::Arc;
 

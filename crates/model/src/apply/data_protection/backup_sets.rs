@@ -1,7 +1,8 @@
 //! Backup sets: the volumes of one task are backed up at the same point in time, and restored atomically.
 //!
-//! Each member of a set stores the list of all members. One command writes that list into all members, so two parts
-//! with the same list always belong to the same attempt.
+//! The members of a set are *parts* (node-local instances of volumes). Each member stores the list of all members. One
+//! command writes that list into all members, so two parts with the same list always belong to the same attempt. A
+//! *ticket* is the id of one backup or restore, and a *home* is the node that has a part.
 
 use std::collections::BTreeMap;
 
@@ -87,8 +88,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Records the result of a restore. A member of a set is only staged until all members are staged. If a member
-    /// fails, the planner cancels the remaining restores.
+    /// Records the result of a restore. A member of a set that succeeds is marked as *staged*, and its restore finishes
+    /// only once all members are staged. If a member fails, the planner cancels the remaining restores.
     pub(super) fn finish_or_stage_restore(
         &mut self,
         at: &PartAt,

@@ -1,4 +1,5 @@
-//! Starts and finishes backups, backup checks and trial restores.
+//! Starts and finishes backups, backup checks and trial restores. Each such *run* covers one *part* (a node-local
+//! instance of a volume), and is identified by its *ticket*.
 
 use super::part_not_now;
 use crate::apply::ApplyContext;
@@ -10,6 +11,7 @@ use crate::volume::restore::RestoreOrigin;
 use crate::volume::{OperationOutcome, Part};
 
 impl ApplyContext<'_> {
+    /// Starts a run. `after` must be the ticket of the last backup attempt, so that a stale proposal is refused.
     pub(super) fn begin_backup_run(
         &mut self,
         at: &PartAt,

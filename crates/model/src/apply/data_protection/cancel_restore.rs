@@ -1,4 +1,6 @@
-//! Cancels a restore, if the part can keep its previous data.
+//! Cancels a restore, if the part (a node-local instance of a volume) can keep its previous data.
+//!
+//! A *ticket* is the id of one restore attempt. *Set-aside* data was replaced earlier, and is kept for a limited time.
 
 use super::part_not_now;
 use crate::apply::ApplyContext;

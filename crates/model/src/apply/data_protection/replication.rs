@@ -1,5 +1,9 @@
 //! Replication of parts: placement of second copies, the replication status that homes report, and takeovers
 //! (failovers).
+//!
+//! A *part* is one node-local instance of a volume. Its *home* is the primary node, and its *second copy* is the
+//! secondary. An *epoch* numbers one copy of a part, and a *ticket* matches reports to a second copy. The `order` of a
+//! takeover is the log index at which it was requested. An *aside* is replaced data that is kept for a limited time.
 
 use super::part_not_now;
 use crate::apply::ApplyContext;
@@ -204,8 +208,8 @@ impl ApplyContext<'_> {
     ) -> Result<(), ApplyError> {
         let takeover = self.active_takeover(at, order)?.clone();
         let (_, part) = self.part_at_epoch(at)?;
-        let is_held = takeover.cause == TakeoverCause::Failed && part.is_attached();
-        if !takeover.ready || is_held || !self.state.is_takeover_valid(part, &takeover) {
+        let is_still_attached = takeover.cause == TakeoverCause::Failed && part.is_attached();
+        if !takeover.ready || is_still_attached || !self.state.is_takeover_valid(part, &takeover) {
             return Err(part_not_now(at, "cannot be taken over now"));
         }
         let (from, tasks) = (self.node_name(part.home), part.tasks.clone());

@@ -1,4 +1,8 @@
-//! Restores parts from a backup, a snapshot or set-aside data.
+//! Restores parts from a backup, a snapshot or set-aside data (replaced data that is kept for a limited time).
+//!
+//! A *part* is one node-local instance of a volume, and its *home* is the node that has it. An *epoch* numbers one copy
+//! of a part, and a *ticket* is the id of one restore attempt. A *dump* is a backup that a command in the task writes
+//! and reads.
 
 use super::part_not_now;
 use crate::ClusterVersion;
@@ -29,8 +33,8 @@ impl ApplyContext<'_> {
                 "is being moved, restored or taken over; wait for the end",
             ));
         }
-        let is_away = self.state.is_home_down(part);
-        if is_away && !part.lost && !home_is_off {
+        let is_home_down = self.state.is_home_down(part);
+        if is_home_down && !part.lost && !home_is_off {
             let home = self.node_name(part.home);
             return Err(part_not_now(
                 at,
@@ -40,10 +44,10 @@ impl ApplyContext<'_> {
                 ),
             ));
         }
-        let node = source_node.or(requested).or((!is_away).then_some(part.home));
+        let node = source_node.or(requested).or((!is_home_down).then_some(part.home));
         node.map(|node| self.check_restore_node(node)).transpose()?;
-        let is_on_home = !is_away && part.epoch > 0 && node == Some(part.home);
-        if origin.is_dump() && !is_away && node != Some(part.home) {
+        let is_on_home = !is_home_down && part.epoch > 0 && node == Some(part.home);
+        if origin.is_dump() && !is_home_down && node != Some(part.home) {
             return Err(part_not_now(
                 at,
                 "gets a dump in its task; move it first, or name no node",
@@ -58,7 +62,7 @@ impl ApplyContext<'_> {
             };
         // Data that a task wrote to an empty part while it waited for its dump does not count as the part's data.
         let was_needed = part.restore.iter().any(|restore| restore.is_needed);
-        for task in part.tasks.clone().into_iter().filter(|_| is_away) {
+        for task in part.tasks.clone().into_iter().filter(|_| is_home_down) {
             self.mark_task_lost(task, at_ms, "its data was restored elsewhere");
         }
         self.abort_restore(at, "another restore began", at_ms);
@@ -88,7 +92,8 @@ impl ApplyContext<'_> {
                 is_needed,
                 set,
             });
-            node.into_iter().for_each(|node| start_restore_on(volume, part, node, is_away, at_ms));
+            node.into_iter()
+                .for_each(|node| start_restore_on(volume, part, node, is_home_down, at_ms));
         });
         Ok(())
     }
@@ -129,7 +134,7 @@ impl ApplyContext<'_> {
         self.check_restore_node(node)?;
         let restore = part.restore.as_ref().filter(|restore| restore.node.is_none());
         let restore = restore.ok_or_else(|| part_not_now(at, "has no restore that waits"))?;
-        let is_away = self.state.is_home_down(part);
+        let is_home_down = self.state.is_home_down(part);
         // The first attempt keeps its ticket, because the requesting client waits for that ticket.
         let was_attempted = restore.ticket == 0
             || part.restored.as_ref().is_some_and(|last| last.ticket == restore.ticket);
@@ -141,14 +146,14 @@ impl ApplyContext<'_> {
                     restore.epoch = volume.next_epoch();
                 }
             }
-            start_restore_on(volume, part, node, is_away, at_ms);
+            start_restore_on(volume, part, node, is_home_down, at_ms);
         });
         Ok(())
     }
 
     pub(super) fn finish_restore(&mut self, at: &PartAt, error: Option<String>, at_ms: u64) {
         let Ok((_, part)) = self.part_at_epoch(at) else { return };
-        let is_away = self.state.is_home_down(part);
+        let is_home_down = self.state.is_home_down(part);
         let is_repeated = part.restored.as_ref().is_some_and(|last| last.error == error);
         match &error {
             None => self.record_volume_note(&at.volume, &format!("{at} was restored"), at_ms),
@@ -176,7 +181,7 @@ impl ApplyContext<'_> {
                     record_in_place_restore(part, &restore, at_ms);
                 }
             } else if let Some(node) = restore.node.filter(|_| !has_failed) {
-                swap_in_restored_copy(volume, part, &restore, (node, is_away), at_ms);
+                swap_in_restored_copy(volume, part, &restore, (node, is_home_down), at_ms);
             }
         });
     }
@@ -342,10 +347,16 @@ impl ApplyContext<'_> {
 }
 
 /// Assigns the restore to a node. A dump is loaded by a task, so an empty part is created on that node immediately.
-fn start_restore_on(volume: &mut Volume, part: &mut Part, node: NodeId, is_away: bool, at_ms: u64) {
+fn start_restore_on(
+    volume: &mut Volume,
+    part: &mut Part,
+    node: NodeId,
+    is_home_down: bool,
+    at_ms: u64,
+) {
     let Some(mut restore) = part.restore.take() else { return };
     if restore.is_dump() && restore.epoch != part.epoch {
-        swap_in_restored_copy(volume, part, &restore, (node, is_away), at_ms);
+        swap_in_restored_copy(volume, part, &restore, (node, is_home_down), at_ms);
         part.written = false;
         (restore.sets_aside, restore.is_needed) = (0, true);
     }
@@ -357,7 +368,7 @@ fn swap_in_restored_copy(
     volume: &mut Volume,
     part: &mut Part,
     restore: &PartRestore,
-    (node, is_away): (NodeId, bool),
+    (node, is_home_down): (NodeId, bool),
     at_ms: u64,
 ) {
     let aside = |number, node, epochs| SetAsideData {
@@ -372,7 +383,8 @@ fn swap_in_restored_copy(
     }
     // The second copy has the replaced data, so it must never take over. It duplicates the data that the home sets
     // aside, and is kept only if the home is down, because it then has the newest reachable data.
-    if let Some(second) = part.second.take().filter(|second| is_away && second.is_consistent()) {
+    if let Some(second) = part.second.take().filter(|second| is_home_down && second.is_consistent())
+    {
         let epochs = second.continues.iter().copied().chain([second.epoch]).collect();
         part.asides.push(aside(volume.next_epoch(), second.node, epochs));
     }

@@ -7,8 +7,8 @@ use crate::command::ApplyError;
 use crate::volume::change::PartAt;
 use crate::volume::restore::{PartRestore, RestoreOrigin};
 
-/// Maximum number of removals that a part records. A worker that missed an older removal deletes that data when it is 7
-/// days old.
+/// Maximum number of removals that a part (a node-local instance of a volume) records. A worker that missed an older
+/// removal deletes that data when it is 7 days old.
 const MAX_REMOVED_ASIDES: usize = 32;
 
 impl ApplyContext<'_> {

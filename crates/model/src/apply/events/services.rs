@@ -14,7 +14,7 @@ impl ApplyContext<'_> {
         }
         let events = match self.state.service(new.id) {
             Some(old) => events_for_change(old, new),
-            // The scheduled parent service records the launch.
+            // This is a job that a schedule launched. Its parent service already records the launch.
             None if new.parent.is_some() => Vec::new(),
             None => vec![(EventKind::Service, EventDetail::Created)],
         };

@@ -45,7 +45,7 @@ impl SecurityFixture {
         self.apply(command).unwrap();
     }
 
-    fn security_command(
+    fn apply_security(
         &mut self,
         security_command: SecurityCommand,
     ) -> Result<ApplyReply, ApplyError> {
@@ -53,7 +53,7 @@ impl SecurityFixture {
     }
 
     fn rotate(&mut self) -> Result<ApplyReply, ApplyError> {
-        self.security_command(SecurityCommand::RotateCa(Box::new(NewCa {
+        self.apply_security(SecurityCommand::RotateCa(Box::new(NewCa {
             replaces: "old\n".into(),
             certificate: "new\n".into(),
             key: Secret::new("new key".into()),
@@ -65,12 +65,12 @@ impl SecurityFixture {
     }
 
     fn confirm(&mut self, node: NodeId, phase: CaPhase) {
-        self.security_command(SecurityCommand::ConfirmCa { node, started_at_ms: 100, phase })
+        self.apply_security(SecurityCommand::ConfirmCa { node, started_at_ms: 100, phase })
             .unwrap();
     }
 
     fn advance(&mut self, phase: CaPhase) -> Result<ApplyReply, ApplyError> {
-        self.security_command(SecurityCommand::AdvanceCa { started_at_ms: 100, phase, at_ms: 200 })
+        self.apply_security(SecurityCommand::AdvanceCa { started_at_ms: 100, phase, at_ms: 200 })
     }
 
     fn blockers(&self) -> Vec<NodeId> {
@@ -118,7 +118,7 @@ fn ca_rotation_waits_for_all_members_then_retires_old_ca() {
 fn forced_rotation_still_waits_for_ready_nodes() {
     let mut fixture = SecurityFixture::new();
     fixture.rotate().unwrap();
-    assert!(fixture.security_command(SecurityCommand::ForceCa).is_ok());
+    assert!(fixture.apply_security(SecurityCommand::ForceCa).is_ok());
     fixture.confirm(MANAGER, CaPhase::Reissue);
     assert_eq!(fixture.blockers(), [READY_NODE]);
     assert!(fixture.advance(CaPhase::Reissue).is_err());
@@ -138,7 +138,7 @@ fn rotation_ignores_removed_nodes_and_stale_confirmations() {
     assert!(!fixture.state.rotation().unwrap().confirmed.contains_key(&ABSENT_NODE));
     let other =
         SecurityCommand::ConfirmCa { node: READY_NODE, started_at_ms: 99, phase: CaPhase::Reissue };
-    fixture.security_command(other).unwrap();
+    fixture.apply_security(other).unwrap();
     fixture.confirm(READY_NODE, CaPhase::Retire);
     assert_eq!(
         fixture.blockers(),
@@ -177,11 +177,11 @@ fn removal_revokes_and_rejoining_lifts_revocation() {
 fn validity_is_bounded_and_confirmations_keep_trust_version() {
     let mut fixture = SecurityFixture::new();
     for seconds in [0, 9, security::CERT_VALIDITY_MAX_S + 1] {
-        let refused = fixture.security_command(SecurityCommand::SetCertValidity { seconds });
+        let refused = fixture.apply_security(SecurityCommand::SetCertValidity { seconds });
         assert!(matches!(refused, Err(ApplyError::Invalid(_))), "{seconds}");
     }
     let before = fixture.state.clone();
-    fixture.security_command(SecurityCommand::SetCertValidity { seconds: 3600 }).unwrap();
+    fixture.apply_security(SecurityCommand::SetCertValidity { seconds: 3600 }).unwrap();
     assert!(fixture.state.changes(&before).trust);
     assert_eq!(fixture.state.cert_validity_s(), 3600);
     fixture.rotate().unwrap();

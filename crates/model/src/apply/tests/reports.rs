@@ -1,4 +1,5 @@
-//! Tests of workers' status reports and their effect on load balancing.
+//! Tests of workers' status reports and their effect on load balancing. A task's *withdrawal index* is the log index at
+//! which it left load balancing.
 
 use super::fixture::{ApplyFixture, WEB, new_task};
 use crate::command::{ApplyReply, Command, StatusReport};

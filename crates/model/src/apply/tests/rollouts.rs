@@ -17,7 +17,7 @@ fn rollout(fixture: &ApplyFixture) -> Rollout {
     service(fixture).rollout.clone().expect("begun")
 }
 
-fn image(fixture: &mut ApplyFixture, image: &str) {
+fn update_image(fixture: &mut ApplyFixture, image: &str) {
     fixture.update(WEB, |spec| spec.task.container.image = image.into()).expect("updated");
 }
 
@@ -40,12 +40,12 @@ fn update_starts_a_rollout_of_the_filled_slots() {
     fixture.start_task(11, 2, 2);
     // The planner has not handled this failure yet, so the slot still counts as outdated.
     fixture.report(2, 11, ObservedState::Failed);
-    image(&mut fixture, "web:2");
+    update_image(&mut fixture, "web:2");
     let first = rollout(&fixture);
     assert_eq!((first.kind, first.state), (RolloutKind::Update, RolloutState::Running));
     assert_eq!((first.from, first.to, first.total), (1, 2, 2));
     // A newer update replaces the rollout, and keeps its source revision as the rollback target.
-    image(&mut fixture, "web:3");
+    update_image(&mut fixture, "web:3");
     assert_eq!((rollout(&fixture).from, rollout(&fixture).to), (1, 3));
     assert_eq!(service(&fixture).previous, Some(1));
 }
@@ -53,7 +53,7 @@ fn update_starts_a_rollout_of_the_filled_slots() {
 #[test]
 fn rollout_without_tasks_completes_immediately() {
     let mut fixture = ApplyFixture::web();
-    image(&mut fixture, "web:2");
+    update_image(&mut fixture, "web:2");
     assert_eq!(rollout(&fixture).state, RolloutState::Completed);
     assert_eq!(&*rollout(&fixture).message, "no task had to move");
     assert!(rollout_action(&mut fixture, RolloutAction::Pause).is_err());
@@ -86,7 +86,7 @@ fn pause_resume_and_promote_require_a_matching_state() {
         "no rollout is in progress"
     );
     fixture.start_task(10, 1, 1);
-    image(&mut fixture, "web:2");
+    update_image(&mut fixture, "web:2");
     assert!(rollout_action(&mut fixture, RolloutAction::Resume).is_err());
     assert!(
         rollout_action(&mut fixture, RolloutAction::Promote).is_err(),
@@ -110,7 +110,7 @@ fn pause_resume_and_promote_require_a_matching_state() {
 fn rollout_write_requires_current_or_same_plan_version() {
     let mut fixture = ApplyFixture::web();
     fixture.start_task(10, 1, 1);
-    image(&mut fixture, "web:2");
+    update_image(&mut fixture, "web:2");
     let read = rollout(&fixture);
     let set = |version, failures| PlanStep::SetRollout {
         service: WEB,
@@ -135,7 +135,7 @@ fn rollout_write_requires_current_or_same_plan_version() {
 fn automatic_rollback_applies_only_to_updates() {
     let mut fixture = ApplyFixture::web();
     fixture.start_task(10, 1, 1);
-    image(&mut fixture, "web:2");
+    update_image(&mut fixture, "web:2");
     let (base, tasks) = (TaskId(11), vec![new_task(2, DesiredState::Running)]);
     assert!(fixture.plan_step(PlanStep::CreateTasks { service: WEB, revision: 2, base, tasks }));
     let rollback = |fixture: &ApplyFixture| {
@@ -158,7 +158,7 @@ fn older_task_decides_whether_slot_is_outdated_unless_terminated() {
     for ended in [false, true] {
         let mut fixture = ApplyFixture::web();
         fixture.start_task(10, 1, 1);
-        image(&mut fixture, "web:2");
+        update_image(&mut fixture, "web:2");
         let (base, tasks) = (TaskId(11), vec![task_beside(1, DesiredState::Running, 10)]);
         assert!(fixture.plan_step(PlanStep::CreateTasks {
             service: WEB,

@@ -1,4 +1,7 @@
-//! Moves parts to other nodes.
+//! Moves parts (node-local instances of volumes) from their current node, the *home*, to other nodes.
+//!
+//! A *ticket* is the id of one transfer, and an *epoch* numbers one copy of a part. A *second copy* is a part's
+//! replica. No task may start with a *closed* part.
 
 use crate::ClusterVersion;
 use crate::apply::ApplyContext;
@@ -133,25 +136,25 @@ impl ApplyContext<'_> {
             self.state.confirm_discard(node, copy);
         }
         for copy_report in copied {
-            self.copy_report(node, copy_report, at_ms);
+            self.apply_copy_report(node, copy_report, at_ms);
         }
         ApplyReply::Done
     }
 
     /// Applies a worker's report of one copy pass of a transfer.
-    fn copy_report(&mut self, node: NodeId, copy_report: &TransferReport, at_ms: u64) {
+    fn apply_copy_report(&mut self, node: NodeId, copy_report: &TransferReport, at_ms: u64) {
         let found = self.state.transfers().find(|(.., part, transfer)| {
             transfer.ticket == copy_report.ticket && transfer.source_node(part) == node
         });
         let Some((name, _, part, stored, transfer)) = found else { return };
-        let is_held = transfer.source.is_none() && stored.is_attached();
+        let is_still_attached = transfer.source.is_none() && stored.is_attached();
         let (name, transfer) = (name.to_owned(), transfer.clone());
         if let Some(error) = &copy_report.error {
             let text = format!("part {part} was not moved: {error}").into();
             self.record_event(self.volume_event(&name, EventDetail::Noted { text }));
             return self.abort_transfer(&name, part, Some(error.clone()), at_ms);
         }
-        if !(copy_report.last && transfer.closed) || is_held {
+        if !(copy_report.last && transfer.closed) || is_still_attached {
             // Only the user knows when the writers of a live import have stopped.
             let is_live = transfer.source.is_some() && !transfer.closed;
             self.edit_part(&name, part, |stored| {

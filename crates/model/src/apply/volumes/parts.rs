@@ -1,4 +1,7 @@
 //! Updates the parts of volumes when tasks are assigned, run and terminate, and when nodes are removed.
+//!
+//! A *part* is one node-local instance of a volume, its *home* is the node that has it, and its *second copy* is its
+//! replica. An *aside* is replaced data that is kept for a limited time.
 
 use super::MAX_LISTED_NAMES;
 use crate::apply::ApplyContext;
@@ -164,8 +167,8 @@ impl ApplyContext<'_> {
         let is_recoverable = stored.lost
             || stored.backups.last.is_some()
             || !stored.former_backup_target.is_empty()
-            // The state does not list backups at an earlier target, or backups newer than the snapshot that it was
-            // recovered from.
+            // Scheduled backups may exist although none is recorded: the state lists neither backups at an earlier
+            // target, nor backups made after the snapshot from which the state was recovered.
             || stored.written && volume.spec.protection.backup_every_ms > 0
             || stored.second.as_ref().is_some_and(|second| second.is_consistent())
             || stored.asides.iter().any(|aside| elsewhere(aside.node))

@@ -1,4 +1,5 @@
-//! Updates the size and the protection settings of volumes.
+//! Updates the size and the protection settings of volumes. A *part* is one node-local instance of a volume, and its
+//! *home* is the node that has it.
 
 use std::collections::BTreeMap;
 

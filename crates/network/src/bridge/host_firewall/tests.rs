@@ -10,8 +10,8 @@ const EMPTY_NFT_LISTING: &str = r#"{"nftables": []}"#;
 const PATH: TrafficPath<'_> =
     TrafficPath { bridge: "cluster0", subnet: Subnet::DEFAULT, uplink: Some("eth0") };
 
-fn iptables_save(iptables_save: &str) -> HostRuleset {
-    HostRuleset::from_listings(EMPTY_NFT_LISTING, Some(iptables_save))
+fn iptables_save(saved: &str) -> HostRuleset {
+    HostRuleset::from_listings(EMPTY_NFT_LISTING, Some(saved))
 }
 
 /// Returns each chain that blocks other nodes, with its remedy.

@@ -100,11 +100,11 @@ pub fn delete_untranslated_tcp(
 ) -> io::Result<()> {
     let delete = open()?;
     for_each_entry(family, |entry| {
-        let ConntrackEntry { protocol, original: question, reply: answer, key } = entry;
-        let is_untranslated = question.from == answer.to && question.to == answer.from;
+        let ConntrackEntry { protocol, original, reply, key } = entry;
+        let is_untranslated = original.from == reply.to && original.to == reply.from;
         if protocol == IPPROTO_TCP
             && is_untranslated
-            && should_delete(*question.from.ip(), *question.to.ip())
+            && should_delete(*original.from.ip(), *original.to.ip())
         {
             send(
                 &delete,

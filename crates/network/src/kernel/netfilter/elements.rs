@@ -126,8 +126,8 @@ fn batch_header() -> [u8; FAMILY_HEADER_LEN] {
     [0, 0, high, low]
 }
 
-fn c_string(c_string: &str) -> Vec<u8> {
-    [c_string.as_bytes(), &[0]].concat()
+fn c_string(text: &str) -> Vec<u8> {
+    [text.as_bytes(), &[0]].concat()
 }
 
 #[cfg(test)]

@@ -316,8 +316,8 @@ impl Netlink {
 const LOOPBACK: &str = "lo";
 const LOOPBACK_INDEX: u32 = 1;
 
-fn route_to(family: IpFamily, table: u8, route_to: Ipv4Cidr) -> RouteMessageBuilder<IpAddr> {
-    let (destination, length) = family.prefix(route_to);
+fn route_to(family: IpFamily, table: u8, prefix: Ipv4Cidr) -> RouteMessageBuilder<IpAddr> {
+    let (destination, length) = family.prefix(prefix);
     let mut route = RouteMessageBuilder::<IpAddr>::new().table_id(table.into());
     let message = route.get_mut();
     message.header.address_family = family.address_family();

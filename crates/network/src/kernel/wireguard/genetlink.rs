@@ -79,8 +79,8 @@ fn parse_family_id(response: &[u8]) -> io::Result<u16> {
     number().ok_or_else(|| parse_ack(response).err().unwrap_or(io::ErrorKind::InvalidData.into()))
 }
 
-fn c_string(c_string: &str) -> Vec<u8> {
-    [c_string.as_bytes(), &[0]].concat()
+fn c_string(text: &str) -> Vec<u8> {
+    [text.as_bytes(), &[0]].concat()
 }
 
 pub fn write(device: &str, update: &DeviceUpdate<'_>) -> io::Result<()> {

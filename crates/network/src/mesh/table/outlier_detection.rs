@@ -38,10 +38,9 @@ impl BackendTable {
 
     /// Records a failure. A task is avoided with exponential back-off. A node is avoided until its pool's maintenance
     /// task reaches it again.
-    pub fn suspect(&mut self, suspect: OutlierId, now: Instant) {
-        let is_node = matches!(suspect, OutlierId::Node(_));
-        let entry =
-            self.outliers.entry(suspect).or_insert(OutlierState { failures: 0, until: now });
+    pub fn mark_outlier(&mut self, id: OutlierId, now: Instant) {
+        let is_node = matches!(id, OutlierId::Node(_));
+        let entry = self.outliers.entry(id).or_insert(OutlierState { failures: 0, until: now });
         // Failures of concurrent connections count once.
         if entry.until <= now {
             entry.failures += 1;

@@ -52,7 +52,7 @@ fn round_robin_position_survives_new_snapshot() {
 fn outliers_come_last_and_load_stays_even() {
     let mut table = table(&["a", "b", "c"]);
     let now = Instant::now();
-    table.suspect(OutlierId::Task("b".into()), now);
+    table.mark_outlier(OutlierId::Task("b".into()), now);
     assert_eq!(pick_backends(&mut table, 4, now), ["a", "c", "a", "c"]);
     let tried = HashSet::from(["a".to_owned(), "c".to_owned()]);
     let last = table.next_backend(80.into(), 0, &tried, now).unwrap();
@@ -68,8 +68,8 @@ fn outlier_backoff_doubles_up_to_a_limit() {
     let mut now = Instant::now();
     let mut delays = Vec::new();
     for _ in 0..40 {
-        table.suspect(task.clone(), now);
-        table.suspect(task.clone(), now);
+        table.mark_outlier(task.clone(), now);
+        table.mark_outlier(task.clone(), now);
         let delay = table.outliers[&task].until - now;
         delays.push(delay.as_secs());
         now += delay;

@@ -14,8 +14,9 @@ pub fn table(name: &str) -> NftTableId {
     NftTableId { family: "netdev", name: name.to_owned() }
 }
 
-/// Returns the rules that forward between `veth`, which connects to the router, and the NIC. The router checks the
-/// senders.
+/// Returns the rules that forward between `veth`, which connects to the router, and the NIC. The router validates the
+/// source addresses. `cl_machines` maps each peer's virtual MAC address to its host's IP address, and `cl_here` holds
+/// this node's address blocks.
 pub fn rules(
     table: &NftTableId,
     veth: &str,

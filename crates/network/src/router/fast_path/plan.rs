@@ -84,8 +84,8 @@ impl FastPathPlan {
 
     /// Returns whether a result of [`FastPathPlan::difference`] has no entries at all.
     pub fn is_empty_diff(&self) -> bool {
-        let Self { max_packet_len: _, local: near, remote: far, direct } = self;
-        near.is_empty() && far.is_empty() && direct.is_empty()
+        let Self { max_packet_len: _, local, remote, direct } = self;
+        local.is_empty() && remote.is_empty() && direct.is_empty()
     }
 
     /// Returns the entries that are not in `other`. A network is omitted if `other` has it with all its blocks.

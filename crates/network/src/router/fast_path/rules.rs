@@ -1,7 +1,13 @@
 //! The nftables rules of the fast path.
 //!
-//! The rules are stateless, and never forward traffic that the slow path forbids. So the first packet of a connection
-//! and its first reply take the slow path, as does all traffic that the slow path translates on this node.
+//! The rules are stateless, and never forward traffic that the slow path (the router's IP stack) forbids. So the first
+//! packet of a connection and its first reply take the slow path, as does all traffic that the slow path translates
+//! (DNAT) on this node.
+//!
+//! - `cl_near` maps a local task's address to the chain that delivers its incoming packets.
+//! - `cl_of_NETWORK` holds the network's remote address blocks, and `cl_direct_NETWORK` the blocks that need no tunnel.
+//! - `cl_led_ADDRESS` holds the remote tasks that a local task has reached through a virtual IP.
+//! - `cl_notes` maps a local task's address to the chain that adds entries to its `cl_led_ADDRESS` set.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;

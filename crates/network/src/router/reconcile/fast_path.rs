@@ -1,4 +1,5 @@
-//! Reconciles the fast path. Entries are removed before the slow path forbids a flow, and added after it allows one.
+//! Reconciles the fast path, whose netdev rules bypass the router's IP stack (the slow path). Entries are removed
+//! before the slow path forbids a flow, and added after the slow path allows the flow.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

@@ -13,7 +13,7 @@ use rand::{Rng, SeedableRng};
 use super::harness::{RouterCluster, serve, with_netns};
 use crate::netns::{on_test_host, run_in_netns, sh};
 
-/// The environment variable `DEFAULT_SEED` overrides this value, to reproduce a different run.
+/// The environment variable `SEED` overrides this value, to reproduce a different run.
 const DEFAULT_SEED: u64 = 1;
 const STEPS: usize = 40;
 const CHECKS_PER_STEP: usize = 8;

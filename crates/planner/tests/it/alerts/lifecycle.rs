@@ -1,4 +1,5 @@
-//! Each trouble (alert condition) produces one message when it begins and one when it ends.
+//! Each trouble (alert condition) produces one message when it begins and one when it ends. A storm is an outage of
+//! most nodes at once.
 
 use cluster_model::alerts::AlertKind::{
     self, JobFailed, NodeDown, ServiceDown, ServiceFails, ServiceWaits, Storm, UpdateFailed,

@@ -1,4 +1,7 @@
 //! Samples of second copies, volume snapshots, backups and restores.
+//!
+//! A *part* is one node-local instance of a volume, its *home* is the node that has it, and its *second copy* is the
+//! replica on another node. A *takeover* makes that node the home. A *ticket* is the id of one operation.
 
 use std::sync::Arc;
 
@@ -21,7 +24,7 @@ const HOME: NodeId = NodeId(901);
 const OTHER: NodeId = NodeId(902);
 const FIRST_PART: PartName = PartName::Slot(1);
 /// The log index of the command that orders the takeover.
-const ORDER: u64 = 917;
+const TAKEOVER_INDEX: u64 = 917;
 
 fn spec() -> Box<VolumeSpec> {
     let protection = ProtectionSpec {
@@ -37,16 +40,16 @@ fn spec() -> Box<VolumeSpec> {
     Box::new(VolumeSpec { size_bytes: 1 << 30, protection, ..VolumeSpec::default() })
 }
 
-fn data(change: DataChange) -> Command {
+fn change_data(change: DataChange) -> Command {
     Command::ChangeData { change, at_ms: AT_MS }
 }
 
-fn at(epoch: u64) -> PartAt {
+fn part_at(epoch: u64) -> PartAt {
     PartAt { volume: "kept".into(), part: FIRST_PART, epoch }
 }
 
-fn part(epoch: u64, change: PartChange) -> Command {
-    data(DataChange::Part { at: at(epoch), change })
+fn change_part(epoch: u64, change: PartChange) -> Command {
+    change_data(DataChange::Part { at: part_at(epoch), change })
 }
 
 fn run(work: BackupOperation) -> BackupRun {
@@ -62,7 +65,7 @@ fn run(work: BackupOperation) -> BackupRun {
     }
 }
 
-fn copied(last: bool) -> Command {
+fn transfer_report(last: bool) -> Command {
     let copied = vec![TransferReport { ticket: 1, last, error: None }];
     Command::RecordVolumes { node: HOME, copied, discarded: Vec::new(), at_ms: AT_MS }
 }
@@ -98,39 +101,47 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
         ("", ready(OTHER)),
         (
             "data-settings",
-            data(DataChange::Settings { backup_to, backup_credentials, second_copy, key }),
+            change_data(DataChange::Settings { backup_to, backup_credentials, second_copy, key }),
         ),
         (
             "data-state-backed-up",
-            data(DataChange::StateBackedUp { target: "/backups".into(), error: None }),
+            change_data(DataChange::StateBackedUp { target: "/backups".into(), error: None }),
         ),
         (
             "data-import-live",
-            data(DataChange::ImportLive { name: "kept".into(), spec: spec(), source, ticket: 1 }),
+            change_data(DataChange::ImportLive {
+                name: "kept".into(),
+                spec: spec(),
+                source,
+                ticket: 1,
+            }),
         ),
-        ("", copied(false)),
-        ("data-finish-import", data(DataChange::FinishImport { name: "kept".into() })),
-        ("", copied(true)),
+        ("", transfer_report(false)),
+        ("data-finish-import", change_data(DataChange::FinishImport { name: "kept".into() })),
+        ("", transfer_report(true)),
         (
             "data-place-second",
-            part(1, PartChange::PlaceSecond { node: OTHER, leased: true, ticket: 2 }),
+            change_part(1, PartChange::PlaceSecond { node: OTHER, leased: true, ticket: 2 }),
         ),
         (
             "data-shipped",
-            part(1, PartChange::Shipped { ticket: 2, state, trouble, home_failed: false }),
+            change_part(1, PartChange::Shipped { ticket: 2, state, trouble, home_failed: false }),
         ),
-        ("data-snapshots", part(1, PartChange::Snapshots { kept: vec![snapshot], for_room: true })),
+        (
+            "data-snapshots",
+            change_part(1, PartChange::Snapshots { kept: vec![snapshot], for_room: true }),
+        ),
         (
             "data-begin-run",
-            part(1, PartChange::BeginRun { run: run(BackupOperation::Backup), after: None }),
+            change_part(1, PartChange::BeginRun { run: run(BackupOperation::Backup), after: None }),
         ),
         (
             "data-finished",
-            part(1, PartChange::Finished { ticket: 3, error: None, backup: Some(backup) }),
+            change_part(1, PartChange::Finished { ticket: 3, error: None, backup: Some(backup) }),
         ),
         (
             "data-restore-as",
-            data(DataChange::RestoreAs {
+            change_data(DataChange::RestoreAs {
                 name,
                 spec: spec(),
                 volume,
@@ -143,20 +154,27 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
         ("", Command::Plan { at_ms: AT_MS, changes: vec![down] }),
         (
             "data-order-takeover",
-            data(DataChange::OrderTakeover {
-                parts: vec![at(1)],
+            change_data(DataChange::OrderTakeover {
+                parts: vec![part_at(1)],
                 cause: TakeoverCause::Down,
                 accepts_loss: true,
             }),
         ),
-        ("data-ready", part(1, PartChange::Ready { order: ORDER, is_late: true, error: None })),
+        (
+            "data-ready",
+            change_part(1, PartChange::Ready { order: TAKEOVER_INDEX, is_late: true, error: None }),
+        ),
         (
             "data-take-over",
-            data(DataChange::TakeOver { parts: vec![at(1)], order: ORDER, ticket: 5 }),
+            change_data(DataChange::TakeOver {
+                parts: vec![part_at(1)],
+                order: TAKEOVER_INDEX,
+                ticket: 5,
+            }),
         ),
         (
             "data-restore",
-            part(
+            change_part(
                 2,
                 PartChange::Restore {
                     from: RestorePoint::Snapshot(8),
@@ -170,59 +188,74 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
 }
 
 pub fn commands() -> Vec<(&'static str, Command)> {
-    let (state, parts) = (CopyState::Late { as_of_ms: Some(AT_MS) }, vec![(at(1), 8)]);
+    let (state, parts) = (CopyState::Late { as_of_ms: Some(AT_MS) }, vec![(part_at(1), 8)]);
     let (from, node) = (RestorePoint::Aside(3), Some(HOME));
-    let runs = vec![(at(1), run(BackupOperation::Backup), Some(2))];
-    let set =
-        vec![(at(1), RestorePoint::Backup { id: "00ff00ff".into(), command: String::new() }, node)];
+    let runs = vec![(part_at(1), run(BackupOperation::Backup), Some(2))];
+    let set = vec![(
+        part_at(1),
+        RestorePoint::Backup { id: "00ff00ff".into(), command: String::new() },
+        node,
+    )];
     let others = [
         ("update-protected-volume", Command::UpdateVolume { name: "kept".into(), spec: *spec() }),
-        ("data-separate-passwords", data(DataChange::SeparatePasswords)),
-        ("data-convert", part(1, PartChange::Convert { ticket: 7 })),
-        ("data-place-replacement", part(1, PartChange::PlaceReplacement { node, ticket: 7 })),
+        ("data-separate-passwords", change_data(DataChange::SeparatePasswords)),
+        ("data-convert", change_part(1, PartChange::Convert { ticket: 7 })),
+        (
+            "data-place-replacement",
+            change_part(1, PartChange::PlaceReplacement { node, ticket: 7 }),
+        ),
         (
             "data-promote-replacements",
-            data(DataChange::PromoteReplacements { parts: vec![at(1)], node: HOME }),
+            change_data(DataChange::PromoteReplacements { parts: vec![part_at(1)], node: HOME }),
         ),
-        ("data-drop-second", part(1, PartChange::DropSecond)),
+        ("data-drop-second", change_part(1, PartChange::DropSecond)),
         (
             "data-late",
-            part(1, PartChange::Shipped { ticket: 2, state, trouble: None, home_failed: true }),
+            change_part(
+                1,
+                PartChange::Shipped { ticket: 2, state, trouble: None, home_failed: true },
+            ),
         ),
-        ("data-call-off", part(1, PartChange::CallOffTakeover { order: ORDER })),
-        ("data-remember-target", data(DataChange::RememberBackupTarget)),
-        ("data-drop-aside", part(1, PartChange::DropAside { number: 3 })),
-        ("data-remove-aside", part(1, PartChange::RemoveAside { number: 3 })),
+        ("data-call-off", change_part(1, PartChange::CallOffTakeover { order: TAKEOVER_INDEX })),
+        ("data-remember-target", change_data(DataChange::RememberBackupTarget)),
+        ("data-drop-aside", change_part(1, PartChange::DropAside { number: 3 })),
+        ("data-remove-aside", change_part(1, PartChange::RemoveAside { number: 3 })),
         (
             "data-verify",
-            part(1, PartChange::BeginRun { run: run(BackupOperation::Verify), after: Some(3) }),
+            change_part(
+                1,
+                PartChange::BeginRun { run: run(BackupOperation::Verify), after: Some(3) },
+            ),
         ),
         (
             "data-restore-aside",
-            part(1, PartChange::Restore { from, node, home_is_off: true, ticket: 6 }),
+            change_part(1, PartChange::Restore { from, node, home_is_off: true, ticket: 6 }),
         ),
-        ("data-try-restore", part(1, PartChange::TryRestore { node: HOME, ticket: 7 })),
+        ("data-try-restore", change_part(1, PartChange::TryRestore { node: HOME, ticket: 7 })),
         (
             "data-roll-back",
-            data(DataChange::RollBack { id: SERVICE, version: 9, to: 1, parts, ticket: 7 }),
+            change_data(DataChange::RollBack { id: SERVICE, version: 9, to: 1, parts, ticket: 7 }),
         ),
         (
             "data-roll-back-sets",
-            data(DataChange::RollBackSets {
+            change_data(DataChange::RollBackSets {
                 id: SERVICE,
                 version: 9,
                 to: 1,
-                parts: vec![(at(1), 8)],
+                parts: vec![(part_at(1), 8)],
                 ticket: 7,
             }),
         ),
-        ("data-cancel-restores", data(DataChange::CancelRestores { restores: vec![(at(1), 6)] })),
-        ("data-lose-machines", data(DataChange::LoseMachines)),
-        ("data-begin-backups", data(DataChange::BeginBackups { runs })),
-        ("data-repository-opened", part(1, PartChange::RepositoryOpened { ticket: 3 })),
+        (
+            "data-cancel-restores",
+            change_data(DataChange::CancelRestores { restores: vec![(part_at(1), 6)] }),
+        ),
+        ("data-lose-machines", change_data(DataChange::LoseMachines)),
+        ("data-begin-backups", change_data(DataChange::BeginBackups { runs })),
+        ("data-repository-opened", change_part(1, PartChange::RepositoryOpened { ticket: 3 })),
         (
             "data-restore-set",
-            data(DataChange::RestoreSet { parts: set, home_is_off: true, ticket: 6 }),
+            change_data(DataChange::RestoreSet { parts: set, home_is_off: true, ticket: 6 }),
         ),
     ];
     command_sequence().into_iter().filter(|(name, _)| !name.is_empty()).chain(others).collect()

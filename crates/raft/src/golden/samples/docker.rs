@@ -1,4 +1,4 @@
-//! Samples of command set 11, which the Docker API needs.
+//! Samples of the commands that the Docker API needs. They belong to command set 11, a version of the command format.
 
 use std::sync::Arc;
 

@@ -64,7 +64,7 @@ fn events() -> Vec<Event> {
         EventDetail::Copied,
     ];
     let kinds = EventKind::ALL.into_iter().cycle();
-    let each = kinds.zip(all).map(|(kind, happened)| Event::new(AT_MS, kind, "a", happened));
+    let each = kinds.zip(all).map(|(kind, detail)| Event::new(AT_MS, kind, "a", detail));
     let repeated = (0..5).map(|number| Event {
         service: "web".into(),
         stack: "shop".into(),
@@ -87,7 +87,7 @@ fn secret(text: &str) -> Secret {
 /// Returns a change that records an alert. `version` is the log index of the preceding command.
 fn record(version: u64) -> AlertChange {
     let (kind, targets) = (alerts::AlertKind::ServiceFails, ["hook".to_owned()]);
-    let trouble = Alert {
+    let alert = Alert {
         id: 1,
         kind,
         object: "web".into(),
@@ -112,7 +112,7 @@ fn record(version: u64) -> AlertChange {
         more: "clusterctl explain web".into(),
         task: Some(TaskId(7)),
     };
-    let pace = RateLimitState {
+    let rate_limit = RateLimitState {
         sent_ms: vec![AT_MS],
         held: 1,
         held_since_ms: AT_MS,
@@ -121,8 +121,8 @@ fn record(version: u64) -> AlertChange {
     AlertChange::Record(Box::new(AlertUpdate {
         version,
         ended: vec!["gone".into()],
-        troubles: vec![trouble],
-        paces: [("hook".to_owned(), pace)].into(),
+        troubles: vec![alert],
+        paces: [("hook".to_owned(), rate_limit)].into(),
         messages: vec![OutboxEntry { message: Arc::new(message), targets: targets.into() }],
         given_up: vec![9],
     }))
@@ -222,6 +222,7 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
     all
 }
 
+/// Returns a command that creates a service with the log option `keep=off`: its log lines stay on their node.
 fn create_without_last_lines() -> Command {
     let mut command = super::create_with_options();
     if let Command::WriteService(write) = &mut command {

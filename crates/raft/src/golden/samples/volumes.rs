@@ -1,4 +1,5 @@
-//! Samples of volume commands.
+//! Samples of volume commands. A *part* is one node-local instance of a volume, and a *ticket* is the id of one
+//! operation, such as a move.
 
 use std::sync::Arc;
 

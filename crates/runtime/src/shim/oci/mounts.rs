@@ -51,8 +51,9 @@ fn default_mounts(template: &OciTemplate<'_>) -> Vec<Value> {
         mounts.extend(thermal_throttle_masks(template.root));
     }
     if options.beside.is_some() {
-        // Omit the cgroup mount: on cgroup v1, libcontainer would look up its process among the host's processes by the
-        // PID that the process has inside the container.
+        // `beside` means that this container joins another container's PID namespace. Omit the cgroup mount: on cgroup
+        // v1, libcontainer would look up its process among the host's processes by the PID that the process has inside
+        // the container.
         mounts.retain(|mount| mount["type"] != "cgroup");
     }
     mounts

@@ -89,8 +89,8 @@ impl ClientConnection {
 
     /// Handles the exit of the exec process. Dropping its cgroup, if it has one, kills the remaining descendants.
     pub fn on_exec_exit(&mut self) {
-        if let ClientState::RunningExec { exec_cgroup: group, .. } = &mut self.state {
-            *group = None;
+        if let ClientState::RunningExec { exec_cgroup: cgroup, .. } = &mut self.state {
+            *cgroup = None;
         }
     }
 
@@ -145,10 +145,10 @@ impl ClientConnection {
 impl Drop for ClientConnection {
     /// Kills the exec process, which must not outlive its connection.
     fn drop(&mut self) {
-        if let ClientState::RunningExec { pid, pidfd, exec_cgroup: group, has_reaper: kept } =
+        if let ClientState::RunningExec { pid, pidfd, exec_cgroup: cgroup, has_reaper } =
             &self.state
         {
-            if let (Some(exec_cgroup), true) = (group, kept) {
+            if let (Some(exec_cgroup), true) = (cgroup, has_reaper) {
                 exec_cgroup.kill_all_except(*pid, pidfd.as_fd());
             }
             let _ = sys::pidfd_send_signal(pidfd.as_fd(), 9);

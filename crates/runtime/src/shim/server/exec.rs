@@ -23,6 +23,7 @@ pub enum ExecKind {
 }
 
 impl ExecKind {
+    /// Returns whether the exec needs its own cgroup. `whole` requests that its descendants are killed with it.
     fn needs_cgroup(&self) -> bool {
         match self {
             Self::Program(request, _) => request.whole,
@@ -30,7 +31,7 @@ impl ExecKind {
         }
     }
 
-    /// Returns whether this exec starts the command that an attached container is waiting to run.
+    /// Returns whether this exec starts the command that an attached container (option `attended`) is waiting to run.
     fn is_attached_command(&self) -> bool {
         matches!(self, Self::Program(request, _) if request.args.is_empty())
     }

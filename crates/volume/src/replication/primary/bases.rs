@@ -1,4 +1,5 @@
-//! Manages the base snapshots that a primary keeps for incremental sends, and the disk space that they use.
+//! Manages the base snapshots that a primary keeps for incremental sends, and the disk space that they use. A *round*
+//! is one replicated snapshot. A *copy* is a volume's data on one node, and is identified by its *epoch*.
 //!
 //! For each destination node, the primary keeps the last round that both sides have, as the base of the next
 //! incremental send. A round pins the blocks that the task has overwritten since. If less than a tenth of the volume is

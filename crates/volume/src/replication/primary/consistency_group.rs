@@ -1,5 +1,5 @@
-//! Replicates all volumes of one container in one round, from snapshots of the same moment. A database with its log in
-//! one volume and its tables in another needs both to be crash-consistent.
+//! Replicates all volumes of one container in one round (replication pass), from snapshots of the same moment. A
+//! database with its log in one volume and its tables in another needs both to be crash-consistent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,8 +12,8 @@ use crate::storage::freeze;
 use crate::storage::subvolumes::{CopySubvolumes, SubvolumeKind};
 
 impl Primaries {
-    /// Returns the links that share a round with this link, ordered by ticket, and whether the group is complete. The
-    /// initial sync of a copy runs alone, so that the rest of its group stays current meanwhile.
+    /// Returns the links that share a round with this link, ordered by ticket (work order id), and whether the group is
+    /// complete. The initial sync of a replica runs alone, so that the rest of its group stays current meanwhile.
     pub(super) fn consistency_group(
         &self,
         link: &Arc<ReplicationLink>,

@@ -1,6 +1,7 @@
 //! The final round of replication before a planned stop of the worker, such as a reboot.
 //!
-//! Second copies take over if the primary stays down, so they must have every acknowledged write by then.
+//! Second copies (replicas) take over if the primary stays down, so they must have every acknowledged write by then. A
+//! *round* replicates one snapshot, and a *ticket* is the id of the work order for one second copy.
 //!
 //! *Flow*: the worker stops the tasks of leased volumes, waits for their containers to exit, and sends one more round.
 //! It keeps its session and its leases meanwhile, so no takeover starts and each task gets its full grace period.

@@ -58,9 +58,9 @@ impl Primaries {
 
     /// Renews the lease up to the time that the secondaries of all leased copies have acknowledged.
     ///
-    /// The managers may promote a replacement and order it to take over while this node is disconnected from them. Only
-    /// the node that takes over stops responding, so the lease must expire when any one of the secondaries does not
-    /// respond.
+    /// While this node is disconnected from the managers, they may promote a replacement replica and order it to take
+    /// over. Only the secondary that takes over stops responding to heartbeats, so the lease must expire when any one
+    /// secondary does not respond.
     fn renew_lease(&self, link: &ReplicationLink, sent: BootInstant) {
         *lock(&link.last_heartbeat) = Some(sent);
         let links = self.leased_links().into_iter().filter(|other| other.from == link.from);

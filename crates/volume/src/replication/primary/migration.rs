@@ -1,8 +1,9 @@
-//! Moves a btrfs part to another node: sends rounds while the task runs until they are short, and one more after the
-//! task has stopped.
+//! Moves a btrfs part (volume instance) to another node. Rounds (incremental snapshots) are sent while the task runs,
+//! until a round finishes quickly. One more is sent after the task has stopped.
 //!
-//! A move to the second copy uses that copy's regular rounds, so the copy can take over at any time. In a move to
-//! another node, the second copy receives the last round too, so that it shares a base with the new primary.
+//! A move to the node of the second copy (the replica) uses that copy's regular rounds, so the copy can take over at
+//! any time. In a move to another node, the second copy receives the last round too, so that it shares a base snapshot
+//! with the new primary.
 
 use std::io;
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! The sending side of one round: requests the secondary's snapshot list, takes a snapshot, sends it incrementally, and
 //! waits for confirmation that it is durable. Pre-update snapshots that the secondary lacks are sent first.
+//!
+//! A *round* is one replicated snapshot, a *part* is one instance of a volume, and a *ticket* is a work order's id.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -51,7 +53,7 @@ pub struct ConfirmedRound {
 
 #[derive(Clone, Copy)]
 pub struct RoundOptions {
-    /// This and `urgent` are passed on in the [`RoundOffer`].
+    /// The round belongs to a move. This flag and `urgent` are sent to the secondary in the [`RoundOffer`].
     pub is_move: bool,
     pub urgent: bool,
     /// An existing round to send instead of a new snapshot.
@@ -267,9 +269,9 @@ impl Primaries {
 /// Returns the round that the secondary has of all parts, if no part has changed since.
 fn unchanged_round(parts: &[MountedPart<'_>]) -> Option<u64> {
     let round = parts.first()?.outgoing.confirmed()?.round;
-    let is_unchanged = |MountedPart { outgoing: parcel, listing, .. }: &MountedPart<'_>| {
+    let is_unchanged = |MountedPart { outgoing, listing, .. }: &MountedPart<'_>| {
         let current = ConfirmedRound { round, snapshots: listing.snapshots.clone() };
-        parcel.confirmed() == Some(current) && listing.unchanged_since.contains(&round)
+        outgoing.confirmed() == Some(current) && listing.unchanged_since.contains(&round)
     };
     parts.iter().all(is_unchanged).then_some(round)
 }

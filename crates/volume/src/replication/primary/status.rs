@@ -1,4 +1,6 @@
-//! The primary's view of a second copy's state: filling (initial sync), current or late.
+//! The primary's view of the state of a second copy (replica): filling (initial sync), current or late.
+//!
+//! A *round* is one replicated snapshot, and a *ticket* is the id of the work order to replicate.
 
 use cluster_model::volume::protection::DEFAULT_MAX_LOSS_MS;
 use cluster_pb::dispatcher::v1 as pb;

@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::{DynReader, DynWriter, SnapshotListing, SnapshotTransport};
 use crate::storage::image_files::list_dir;
 
-/// A copy that contains a file with this name simulates a file system with I/O errors.
+/// If a volume's directory contains a file with this name, its file system simulates I/O errors.
 pub const FAILED_MARKER: &str = ".failed";
 /// Marks a snapshot as read-only. The simulated file systems use the same name.
 const READ_ONLY_MARKER: &str = ".read-only";

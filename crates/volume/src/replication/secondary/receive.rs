@@ -1,4 +1,5 @@
-//! Receives one round. Only data that the managers announced is accepted, and only into a copy that is not a live part.
+//! Receives one round (replicated snapshot). Only data that the managers announced in a work order is accepted, and
+//! only into a copy that tasks do not use as the live part (volume instance). A *ticket* is the id of a work order.
 
 use std::io;
 use std::sync::Arc;
@@ -164,7 +165,7 @@ impl Secondaries {
 
     async fn receive_snapshot(
         &self,
-        IncomingPart { store, announced: expected, .. }: &IncomingPart,
+        IncomingPart { store, announced, .. }: &IncomingPart,
         offered: &OfferedPart,
         id: SnapshotId,
         is_full_send: bool,
@@ -182,7 +183,7 @@ impl Secondaries {
                 permits.push(pool.acquire().await);
             }
         }
-        let (is_second_copy, size_bytes) = (expected.hold.is_some(), expected.size_bytes);
+        let (is_second_copy, size_bytes) = (announced.hold.is_some(), announced.size_bytes);
         let full_send_bytes = is_full_send.then_some(offered.used_bytes);
         let reserve_space = move |store: &ReplicaStore| {
             store.clear_incoming()?;
@@ -236,11 +237,11 @@ impl Secondaries {
             Ok(())
         })
         .await?;
-        for IncomingPart { secondary: held, announced: expected, .. } in parts {
-            let mut state = lock(&held.state);
+        for IncomingPart { secondary, announced, .. } in parts {
+            let mut state = lock(&secondary.state);
             state.round = Some(round);
-            self.record_as_of(held, &mut state, expected.hold.as_ref().map(|_| as_of));
-            held.state_changed.notify_one();
+            self.record_as_of(secondary, &mut state, announced.hold.as_ref().map(|_| as_of));
+            secondary.state_changed.notify_one();
         }
         Ok(())
     }

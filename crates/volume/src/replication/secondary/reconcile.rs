@@ -1,5 +1,5 @@
-//! Reconciles one second copy: mounts it, reuses an earlier copy, saves the status that the primary reported, and
-//! promotes it on takeover.
+//! Reconciles one second copy (volume replica): mounts it, reuses an earlier copy, saves the status that the primary
+//! reported, and promotes it on takeover (failover). A *round* is one replicated snapshot.
 
 use std::io;
 use std::path::PathBuf;

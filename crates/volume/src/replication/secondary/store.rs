@@ -1,4 +1,4 @@
-//! On-disk storage of a copy that receives rounds. All calls block.
+//! On-disk storage of a volume copy that receives rounds (replicated snapshots). All calls block.
 //!
 //! A snapshot is received into the staging directory `incoming`. Once it is complete and synced, it is published
 //! atomically in `shipped` or `snapshots`, and only then are older rounds deleted. After the first round, the copy
@@ -67,8 +67,9 @@ impl ReplicaStore {
         mount(&*self.file_systems, &self.mount_ref, size_bytes)
     }
 
-    /// Renames an earlier copy to this copy's name. Its writable data is first set aside or deleted, so that data under
-    /// the new name is never mistaken for a former primary's data.
+    /// Renames an earlier copy to this copy's name. The earlier copy's writable data is first set aside (kept under the
+    /// number `set_aside`), or deleted if that is 0. Data under the new name is therefore never mistaken for a former
+    /// primary's data.
     pub fn adopt_earlier_copy(&self, earlier: &MountRef, set_aside: u64) -> io::Result<()> {
         let (dir, file_systems) = (earlier.copy_dir(), &*self.file_systems);
         // After I/O errors, the file system becomes writable only through a new mount.

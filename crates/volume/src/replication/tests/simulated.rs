@@ -1,4 +1,7 @@
 //! Tests of replication logic and timing, with simulated file systems and a paused clock.
+//!
+//! A *second copy* is a replica, and a *round* is one replicated snapshot. The helpers address a volume's data as
+//! `(volume, epoch)`, and a work order by its ticket (id), which is `10 * volume + epoch` of the replica.
 
 use std::future::pending;
 

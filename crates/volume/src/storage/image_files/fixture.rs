@@ -1,5 +1,5 @@
 //! Test fixture with a node's data directory, for tests with real file systems, loop devices and mounts. It requires
-//! root.
+//! root. A *copy* is one instance of a volume's data, and its *epoch* is the number that identifies it.
 
 use std::fs;
 use std::path::PathBuf;

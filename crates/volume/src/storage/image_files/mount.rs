@@ -1,4 +1,5 @@
-//! The production [`FileSystems`], which mounts image files on loop devices.
+//! The production [`FileSystems`], which mounts image files on loop devices. Each image holds one *copy*: an instance
+//! of a volume's data on this node.
 
 use std::fs::{self, File};
 use std::io;
@@ -229,8 +230,8 @@ impl FileSystems for ImageFiles {
     }
 }
 
-/// Builds the error with repair instructions. The repair uses the loop device, for exclusive access: the task is
-/// retried repeatedly, and would otherwise use the same file.
+/// Builds the error with repair instructions. The repair command opens the loop device instead of the image file, which
+/// gives it exclusive access. Otherwise the task, which is retried repeatedly, could mount the image during the repair.
 fn damaged_error(copy_dir: &Path, repair_command: &str, next_step: &str) -> io::Error {
     io::Error::other(format!(
         "its file system is damaged: run `{repair_command} $(losetup --find --show --nooverlap {})` on this node; {next_step}",

@@ -1,4 +1,5 @@
-//! Tests of subvolume operations on real btrfs images.
+//! Tests of subvolume operations on real btrfs images. A *second copy* is a replica, a *round* is one replicated
+//! snapshot, and data that is *set aside* is kept after it was replaced.
 
 use super::*;
 use crate::storage::image_files::fixture::{BTRFS, VolumeFixture};

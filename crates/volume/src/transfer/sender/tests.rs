@@ -65,7 +65,7 @@ async fn changes_between_rounds_arrive_byte_for_byte() {
 /// Runs a round into the directory `to`. Unless `completes` is set, the round is interrupted after rsync has exited.
 fn copy_round(dir: &Path, mode_arg: &str, last: bool, completes: bool) {
     let (from, to) = (dir.join("from"), dir.join("to"));
-    let doubtful_since = (!last).then(|| mtime::doubtful_since(SystemTime::now()));
+    let doubtful_since = (!last).then(|| mtime::unreliable_since(SystemTime::now()));
     let round = RsyncRound { copy_dir: to.clone(), data_dir: to.clone(), doubtful_since };
     image_files::ensure_data_dir(&to).and_then(|()| round.begin()).expect("started");
     let mut rsync = std::process::Command::new("rsync");

@@ -102,7 +102,7 @@ impl TestNode {
         self.forwarder.set_targets(LogOrders { targets });
     }
 
-    /// Starts a new forwarder, and waits until each target has completed its first round.
+    /// Starts a new forwarder, and waits for the first progress report of each target.
     pub async fn start(&mut self, targets: Vec<LogOrder>) {
         self.forwarder = Arc::new(LogForwarder::new(&self.data, "worker-1"));
         self.set_targets(targets);

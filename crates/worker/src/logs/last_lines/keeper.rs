@@ -1,4 +1,5 @@
-//! The keeper side: stores the last lines of other nodes' tasks in memory.
+//! The *keeper* is the worker that holds a replica of the most recent output (the *last lines*) of another node's
+//! tasks. This module stores these lines in memory.
 //!
 //! Lines are indexed by the node id in the sender's certificate, and managers query by node and task. A node therefore
 //! cannot forge lines for another node's tasks.

@@ -1,5 +1,5 @@
-//! The sender side: sends new task output to this node's keeper once a second. An idle task costs one `stat` and no
-//! traffic.
+//! Replicates the most recent output of each task (its *last lines*) to another worker, the *keeper*. New output is
+//! sent once a second, in one acknowledged batch called a *round*. An idle task costs one `stat` and no traffic.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;

@@ -18,7 +18,7 @@ use super::sender::{self, LastLinesConfig};
 use super::*;
 
 const TASK: TaskId = TaskId(7);
-/// Long enough for one round to complete.
+/// Long enough for one round, in which the sender replicates new output to the worker that stores it (the keeper).
 const ROUND_WAIT: Duration = Duration::from_millis(1500);
 
 /// A sender node `a` with one task, and two keepers named `0` and `1`.

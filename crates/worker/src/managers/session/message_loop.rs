@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Received;
-use cluster_pb::dispatcher::v1::worker_message::Item as Sent;
+use cluster_pb::dispatcher::v1::manager_message::Item as FromManager;
+use cluster_pb::dispatcher::v1::worker_message::Item as ToManager;
 use cluster_pb::types::v1::NodeDescription;
 use cluster_runtime::lease::BootInstant;
 use rand::Rng;
@@ -64,7 +64,7 @@ impl WorkerAgent {
         mut handlers: RequestHandlers,
     ) -> Result<Infallible, SessionEnd> {
         let (node, shared) = (self.node.clone(), self.supervision.clone());
-        let kept_images = self.kept_images.clone();
+        let revision_images = self.revision_images.clone();
         let mut state = LoopState {
             reports: ReportSender::new(&shared.outbox),
             assignments: AssignmentReceiver::default(),
@@ -109,39 +109,39 @@ impl WorkerAgent {
                     }
                     state.save_retry_at = Instant::now() + SAVE_RETRY_DELAY;
                 }
-                report = state.reports.next() => outgoing.send(Sent::Report(report))?,
-                Some(reply) = handlers.images.finished.recv() => outgoing.send(Sent::ImageReply(reply))?,
-                usage = handlers.usage.next() => outgoing.send(Sent::Usage(usage))?,
+                report = state.reports.next() => outgoing.send(ToManager::Report(report))?,
+                Some(reply) = handlers.images.finished.recv() => outgoing.send(ToManager::ImageReply(reply))?,
+                usage = handlers.usage.next() => outgoing.send(ToManager::Usage(usage))?,
                 () = shared.volumes.report_pending.notified() => {
                     if let Some(report) = shared.volumes.report() {
-                        outgoing.send(Sent::VolumeReport(report))?;
+                        outgoing.send(ToManager::VolumeReport(report))?;
                     }
                 }
-                () = kept_images.requested.notified() => {
-                    outgoing.send(Sent::KeptImagesWanted(pb::KeptImagesWanted {}))?;
+                () = revision_images.requested.notified() => {
+                    outgoing.send(ToManager::KeptImagesWanted(pb::KeptImagesWanted {}))?;
                 }
                 () = tokio::time::sleep_until(state.heartbeat_at) => {
                     let sequence = state.heartbeats.record_sent(BootInstant::now());
                     let trouble = node.health.unhealthy_reason().unwrap_or_default();
-                    outgoing.send(Sent::Heartbeat(pb::Heartbeat { trouble, sequence }))?;
+                    outgoing.send(ToManager::Heartbeat(pb::Heartbeat { trouble, sequence }))?;
                     state.heartbeat_at = Instant::now() + jittered(state.heartbeat_interval);
                 }
                 Ok(()) = ingress_error.changed(), if serves_routes => {
                     let trouble = ingress_error.borrow_and_update().clone();
-                    outgoing.send(Sent::IngressStatus(pb::IngressStatus { trouble }))?;
+                    outgoing.send(ToManager::IngressStatus(pb::IngressStatus { trouble }))?;
                 }
                 Ok(()) = load.changed(), if serves_routes => {
                     let requests = load.borrow_and_update().clone().into_iter().collect();
-                    outgoing.send(Sent::Load(pb::Load { requests }))?;
+                    outgoing.send(ToManager::Load(pb::Load { requests }))?;
                 }
                 Ok(()) = log_reports.changed() => {
-                    outgoing.send(Sent::LogReport(log_reports.borrow_and_update().clone()))?;
+                    outgoing.send(ToManager::LogReport(log_reports.borrow_and_update().clone()))?;
                 }
                 changed = applied.changed() => {
                     changed.map_err(|_| SessionEnd::Interrupted)?;
                     let endpoints_version = *applied.borrow_and_update();
                     if endpoints_version > 0 {
-                        outgoing.send(Sent::Acknowledge(pb::Acknowledge { endpoints_version }))?;
+                        outgoing.send(ToManager::Acknowledge(pb::Acknowledge { endpoints_version }))?;
                     }
                 }
             }
@@ -150,12 +150,12 @@ impl WorkerAgent {
 
     async fn handle_message(
         &mut self,
-        item: Received,
+        item: FromManager,
         state: &mut LoopState<'_>,
         handlers: &mut RequestHandlers,
     ) -> Result<(), SessionEnd> {
         match item {
-            Received::Welcome(welcome) => {
+            FromManager::Welcome(welcome) => {
                 self.trust.record_manager_time(welcome.now_ms);
                 let period = Duration::from_millis(welcome.heartbeat_period_ms)
                     .clamp(Duration::from_millis(50), Duration::from_secs(60));
@@ -163,7 +163,7 @@ impl WorkerAgent {
                 state.heartbeat_at = state.heartbeat_at.min(Instant::now() + jittered(period));
                 tracing::debug!(session_id = welcome.session_id, ?period, "welcome");
             }
-            Received::Assignments(message) => {
+            FromManager::Assignments(message) => {
                 let base = state.unsaved.as_ref().unwrap_or(&self.table);
                 let accepted = state.assignments.accept(base, message);
                 self.reject_unreadable(state.assignments.take_unreadable());
@@ -176,8 +176,8 @@ impl WorkerAgent {
                     }
                 }
             }
-            Received::Reported(reported) => state.reports.acknowledge(reported.sequence),
-            Received::Endpoints(message) => {
+            FromManager::Reported(reported) => state.reports.acknowledge(reported.sequence),
+            FromManager::Endpoints(message) => {
                 let version = message.serves_routes.then_some(message.version);
                 let complete = state.endpoints.accept(message).map_err(SessionEnd::Endpoints)?;
                 if let Some(endpoints) = complete {
@@ -185,23 +185,23 @@ impl WorkerAgent {
                     self.endpoints.set_desired(endpoints);
                 }
             }
-            Received::Withdrawn(withdrawn) => self.supervision.session.send_modify(|session| {
+            FromManager::Withdrawn(withdrawn) => self.supervision.session.send_modify(|session| {
                 session.withdrawn_version = session.withdrawn_version.max(withdrawn.version);
             }),
-            Received::LogRequest(request) => handlers.logs.handle(request),
-            Received::Keeper(keeper) => self.supervision.logs.sender_config.set_keeper(keeper),
-            Received::ImageRequest(request) => handlers.images.start(request),
-            Received::ExecOffer(offer) => handlers.exec.spawn_exec(offer),
-            Received::WatchUsage(watch) => handlers.usage.watch(watch),
-            Received::TaskFile(file) => self.supervision.secrets.insert(file),
-            Received::VolumeWork(work) => self.supervision.volumes.set_desired(work),
-            Received::LogOrders(orders) => self.supervision.forwarding.set_targets(orders),
-            Received::Logins(logins) => self.node.drivers.images.set_logins(logins),
-            Received::KeptImages(kept) => drop(self.kept_images.received.send_replace(kept)),
-            Received::Trust(trust) => self.trust.apply(trust).await,
-            Received::Scraping(scraping) => self.scraping.update_access(scraping),
-            Received::Managers(managers) => self.managers.update(managers.addresses),
-            Received::Heard(ack) => {
+            FromManager::LogRequest(request) => handlers.logs.handle(request),
+            FromManager::Keeper(keeper) => self.supervision.logs.sender_config.set_keeper(keeper),
+            FromManager::ImageRequest(request) => handlers.images.start(request),
+            FromManager::ExecOffer(offer) => handlers.exec.spawn_exec(offer),
+            FromManager::WatchUsage(watch) => handlers.usage.watch(watch),
+            FromManager::TaskFile(file) => self.supervision.secrets.insert(file),
+            FromManager::VolumeWork(work) => self.supervision.volumes.set_desired(work),
+            FromManager::LogOrders(orders) => self.supervision.forwarding.set_targets(orders),
+            FromManager::Logins(logins) => self.node.drivers.images.set_logins(logins),
+            FromManager::KeptImages(kept) => drop(self.revision_images.received.send_replace(kept)),
+            FromManager::Trust(trust) => self.trust.apply(trust).await,
+            FromManager::Scraping(scraping) => self.scraping.update_access(scraping),
+            FromManager::Managers(managers) => self.managers.update(managers.addresses),
+            FromManager::Heard(ack) => {
                 if let Some(sent_at) = state.heartbeats.acknowledge(ack.sequence) {
                     self.record_contact(sent_at);
                 }
@@ -241,7 +241,7 @@ async fn description_changed(node: &AdvertisedState, sent: NodeDescription) {
 pub(super) struct OutgoingQueue(pub mpsc::Sender<pb::WorkerMessage>);
 
 impl OutgoingQueue {
-    pub fn send(&self, item: Sent) -> Result<(), SessionEnd> {
+    pub fn send(&self, item: ToManager) -> Result<(), SessionEnd> {
         let sent = self.0.try_send(pb::WorkerMessage { item: Some(item) });
         sent.map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => SessionEnd::QueueFull,

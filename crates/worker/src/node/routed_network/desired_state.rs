@@ -22,12 +22,12 @@ pub(super) fn router_state(
     tasks: &BTreeMap<String, LocalTask>,
 ) -> Result<DesiredRouterState, SubnetError> {
     let mut nodes = BTreeMap::new();
-    for (id, member) in &table.nodes {
-        let mtu = if member.mtu == 0 { local_node.mtu } else { member.mtu };
-        let blocks = parse_subnets(&member.blocks)?;
+    for (id, node) in &table.nodes {
+        let mtu = if node.mtu == 0 { local_node.mtu } else { node.mtu };
+        let blocks = parse_subnets(&node.blocks)?;
         // A node with an invalid key gets no encrypted tunnel, which fails safe.
-        let key = member.public_key.parse().ok();
-        nodes.insert(id.clone(), router::RouterNode { underlay: member.address, mtu, blocks, key });
+        let key = node.public_key.parse().ok();
+        nodes.insert(id.clone(), router::RouterNode { underlay: node.address, mtu, blocks, key });
     }
     let (underlay, mtu) = (local_node.underlay, local_node.mtu);
     let default_entry = router::RouterNode { underlay, mtu, blocks: Vec::new(), key: None };
@@ -89,7 +89,7 @@ fn network_of(
     networks.iter().find(|(_, network)| contains(network)).map(|(id, _)| id.clone())
 }
 
-/// Builds the DNS directory: the services' names, and the settings of each local client.
+/// Builds the DNS directory: the services' names, and the settings of each local client. `application` means a stack.
 pub(super) fn dns_directory(
     table: &NetworkTable,
     tasks: &BTreeMap<String, LocalTask>,

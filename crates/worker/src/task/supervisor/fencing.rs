@@ -1,5 +1,6 @@
 //! Self-fencing: stops a task when this node has been cut off for longer than the service's `stop-after` setting or the
-//! lease on its volume allows. Tasks with a lease also stop when the worker releases its leases for a planned stop.
+//! lease on its volume allows. The lease lets the volume's replica on another node (its *second copy*) take over
+//! safely. Tasks with a lease also stop when the worker releases its leases for a planned stop.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Enforces a task's [rollout gate](cluster_model::rollout_gate).
+//! Enforces a task's [rollout gate](cluster_model::rollout_gate): the conditions, such as open ports and a passed
+//! health check, that a rollout's new task must meet to become ready.
 //!
 //! The gate intercepts the moment at which the task would become ready. It never shortens the time that the probes allow.
 
@@ -124,7 +125,8 @@ impl TaskSupervisor {
         Ok(closed.into_iter().next())
     }
 
-    /// Starts the monitor time when the task becomes ready for the first time.
+    /// Records that the task became ready for the first time, and starts the *monitor time*, during which a crash
+    /// counts against the rollout.
     pub(super) fn pass_gate(&mut self) {
         if let Some(gate) = self.unpassed_gate() {
             self.monitored_until =

@@ -13,11 +13,8 @@ use crate::task::shared_networks;
 use crate::task::state_machine::ContainerPhase;
 
 impl TaskSupervisor {
-    pub(super) async fn handle_exit(
-        &mut self,
-        handle_exit: cluster_runtime::Result<ContainerExit>,
-    ) {
-        match handle_exit {
+    pub(super) async fn handle_exit(&mut self, result: cluster_runtime::Result<ContainerExit>) {
+        match result {
             Ok(exit) => {
                 self.exit = Some(exit);
                 self.facts.container = ContainerPhase::Exited;
@@ -83,7 +80,8 @@ impl TaskSupervisor {
         // Also claim the volumes of a container that exited while the worker was down. They are released when the task
         // is finalized.
         if let Some(attachment) = attachment.filter(|_| !self.facts.finalized) {
-            self.claims = attachment.acquire_mount_refs(&self.shared.volumes.mount_refs, self.task);
+            self.mount_refs =
+                attachment.acquire_mount_refs(&self.shared.volumes.mount_refs, self.task);
         }
         let label = |key: &str| container.labels.get(key);
         self.network_owner =

@@ -168,7 +168,7 @@ impl TaskSupervisor {
         self.record.created = true;
         self.record.boot = cluster_runtime::boot_id().ok();
         let attachment = volumes::attachment(&node.data, &assignment);
-        self.claims = attachment
+        self.mount_refs = attachment
             .iter()
             .flat_map(|attachment| {
                 attachment.acquire_mount_refs(&shared.volumes.mount_refs, self.task)
@@ -289,11 +289,13 @@ impl TaskSupervisor {
     /// Returns whether a volume has a pending resize that only this container blocks. Some kernels refuse to grow a
     /// mounted file system, and the slot's previous container has exited by now.
     async fn has_pending_resize(&self) -> bool {
-        let exclusive = self.claims.iter().filter(|claim| claim.is_exclusive());
-        let copies: Vec<PathBuf> = exclusive.map(|claim| claim.copy_dir().to_owned()).collect();
+        let exclusive = self.mount_refs.iter().filter(|mount_ref| mount_ref.is_exclusive());
+        let dirs: Vec<PathBuf> =
+            exclusive.map(|mount_ref| mount_ref.copy_dir().to_owned()).collect();
         let file_systems = self.node.drivers.file_systems.clone();
-        let is_pending = move || copies.iter().any(|copy| file_systems.is_resize_pending(copy));
-        !self.claims.is_empty() && cluster_daemon::run_blocking(is_pending).await.unwrap_or(false)
+        let is_pending = move || dirs.iter().any(|dir| file_systems.is_resize_pending(dir));
+        !self.mount_refs.is_empty()
+            && cluster_daemon::run_blocking(is_pending).await.unwrap_or(false)
     }
 
     /// Removes the container, so that its volumes are resized before it is created again.

@@ -204,13 +204,13 @@ impl TaskSupervisor {
 
     /// Releases the container's Docker socket, secrets and volume mounts.
     pub(super) async fn release_mounts(&mut self) {
-        let (data, task, claims) =
-            (self.node.data.clone(), self.task, std::mem::take(&mut self.claims));
+        let (data, task, mount_refs) =
+            (self.node.data.clone(), self.task, std::mem::take(&mut self.mount_refs));
         self.docker_socket = None;
         let _ = cluster_daemon::run_blocking(move || {
             crate::docker_socket::discard(&data, task);
             secrets::mounts::remove_files(&data, task);
-            cluster_volume::mount::unmount(&data.volumes(), task, claims);
+            cluster_volume::mount::unmount(&data.volumes(), task, mount_refs);
         })
         .await;
     }

@@ -1,4 +1,5 @@
-//! Tests backups while another restic process holds a lock on the repository.
+//! Tests backups while another restic process holds a lock on the repository. A *ticket* is the ID of one backup
+//! operation.
 
 use std::fs;
 

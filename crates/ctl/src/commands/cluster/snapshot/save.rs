@@ -140,10 +140,10 @@ async fn download(
                     invocation.printer.message(&format!("{} saved", format_bytes(received)));
                 }
             }
-            Some(Part::Sum(sum)) if sum.bytes == received => break,
-            Some(Part::Sum(sum)) => {
+            Some(Part::Sum(total)) if total.bytes == received => break,
+            Some(Part::Sum(total)) => {
                 let message =
-                    format!("only {received} of {} bytes of the snapshot arrived", sum.bytes);
+                    format!("only {received} of {} bytes of the snapshot arrived", total.bytes);
                 return Err(Error::unreachable(message));
             }
             None => return Err(Error::unreachable("the snapshot ended before it was complete")),

@@ -1,4 +1,5 @@
-//! Renders the report of `import docker` as JSON and as text.
+//! Renders the report of `import docker` as JSON and as text. An *application* is a Swarm stack, a Compose project, or
+//! a standalone service or container; it has *moved* once `--go` has migrated it into the cluster.
 
 use std::fmt::Write as _;
 
@@ -31,6 +32,7 @@ struct ApplicationView {
     /// Whether `--go` or `--back` was interrupted, so that the application may be running on neither side.
     is_half_moved: bool,
     services: Vec<String>,
+    /// Services with a finding that requires the user's action.
     services_that_need_you: Vec<String>,
     files: Vec<String>,
     findings: Vec<Finding>,

@@ -134,15 +134,15 @@ fn parse_and_validate(flags: &[&str]) -> Result<pb::ServiceSpec, Error> {
         panic!("expected `service create`")
     };
     let spec = build_spec(&args, &mut Vec::new())?;
-    check::new_spec(&spec)?;
+    check::validate_new_spec(&spec)?;
     Ok(spec)
 }
 
 #[test]
 fn mode_and_schedule_flags_set_their_fields() {
-    use pb::service_spec::Mode as Wire;
+    use pb::service_spec::Mode as PbMode;
     let spec = parse_and_validate(&["--mode", "global"]).unwrap();
-    assert_eq!((spec.mode(), spec.replicas), (Wire::Global, 0));
+    assert_eq!((spec.mode(), spec.replicas), (PbMode::Global, 0));
     let spec = parse_and_validate(&[
         "--mode",
         "replicated-job",
@@ -152,7 +152,7 @@ fn mode_and_schedule_flags_set_their_fields() {
         "2",
     ])
     .unwrap();
-    assert_eq!((spec.mode(), spec.replicas, spec.max_concurrent), (Wire::ReplicatedJob, 7, 2));
+    assert_eq!((spec.mode(), spec.replicas, spec.max_concurrent), (PbMode::ReplicatedJob, 7, 2));
     let spec = parse_and_validate(&[
         "--schedule",
         "*/5 * * * *",
@@ -172,7 +172,7 @@ fn mode_and_schedule_flags_set_their_fields() {
         "1h",
     ])
     .unwrap();
-    assert_eq!(spec.mode(), Wire::ReplicatedJob);
+    assert_eq!(spec.mode(), PbMode::ReplicatedJob);
     let job = spec.job.unwrap();
     assert_eq!((job.ttl_after_finished_ms, job.max_run_duration_ms), (Some(0), Some(3_600_000)));
     assert_eq!(

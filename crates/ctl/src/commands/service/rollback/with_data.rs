@@ -1,4 +1,7 @@
 //! `service rollback --with-data SERVICE`: rolls back a service and restores its volumes from their snapshots.
+//!
+//! A *part* is one node-local instance of a volume. *Set-aside* data was replaced by a restore, rollback or takeover,
+//! and is kept for a limited time. A *ticket* is the id of one operation.
 
 use cluster_client::{Client, Error};
 use cluster_input::duration;
@@ -70,13 +73,13 @@ pub async fn run(
     let at_ms = invocation.clock.now_ms();
     let parts: Vec<RestoredPartView> =
         response.parts.into_iter().map(RestoredPartView::from).collect();
-    let mut done = !args.patience.is_detached();
+    let mut done = !args.wait.is_detached();
     for (index, RestoredPartView { part: part_name, .. }) in (0..).zip(&parts) {
         let operation = StartedOperation { ticket: response.ticket.wrapping_add(index), at_ms };
         let check_progress =
             |_: &Volume, part: &VolumePart| restore_progress(operation, part_name, part);
         done = done
-            && VolumeWatcher::from(&args.patience)
+            && VolumeWatcher::from(&args.wait)
                 .wait_for_part(part_name, invocation, check_progress)
                 .await?
                 .is_some();
@@ -90,7 +93,7 @@ pub async fn run(
         return Ok(());
     }
     let goal = ConvergenceGoal::for_rollback(service, response.version);
-    converge::wait(invocation, client, &goal, &args.patience).await
+    converge::wait(invocation, client, &goal, &args.wait).await
 }
 
 fn describe_restore(

@@ -95,13 +95,13 @@ impl Jobs {
     }
 
     fn apply_schedule(&self, schedule: &mut pb::Schedule) {
-        use pb::schedule::Overlap as Wire;
+        use pb::schedule::Overlap as PbOverlap;
         put(&mut schedule.time_zone, self.schedule_timezone.clone());
         if let Some(overlap) = self.schedule_overlap {
             schedule.set_overlap(match overlap {
-                OverlapPolicy::Allow => Wire::Allow,
-                OverlapPolicy::Forbid => Wire::Forbid,
-                OverlapPolicy::Replace => Wire::Replace,
+                OverlapPolicy::Allow => PbOverlap::Allow,
+                OverlapPolicy::Forbid => PbOverlap::Forbid,
+                OverlapPolicy::Replace => PbOverlap::Replace,
             });
         }
         let deadline = self.schedule_starting_deadline.map(|span| span.0);

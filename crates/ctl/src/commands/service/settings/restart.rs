@@ -47,12 +47,12 @@ enum RestartCondition {
 
 impl Restart {
     pub fn apply(&self, restart: &mut pb::RestartPolicy) {
-        use pb::restart_policy::Condition as Wire;
+        use pb::restart_policy::Condition as PbCondition;
         if let Some(condition) = self.restart_condition {
             restart.set_condition(match condition {
-                RestartCondition::None => Wire::None,
-                RestartCondition::OnFailure => Wire::OnFailure,
-                RestartCondition::Any => Wire::Any,
+                RestartCondition::None => PbCondition::None,
+                RestartCondition::OnFailure => PbCondition::OnFailure,
+                RestartCondition::Any => PbCondition::Any,
             });
         }
         match self.restart_delay {

@@ -1,4 +1,6 @@
 //! Computes the dependencies that a service's change must wait for. The functions are pure and do no I/O.
+//!
+//! A `member` is one service of the stack, as the Compose file defines it.
 
 use std::collections::BTreeMap;
 

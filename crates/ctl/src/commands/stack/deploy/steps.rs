@@ -7,6 +7,8 @@
 //! service, because it cannot be queued. From that service on, the command waits for dependencies itself, and the
 //! remaining services are not deployed if it exits.
 //! *Concurrency.* If two deploys of a stack overlap, the later one wins and the earlier one stops.
+//!
+//! A `member` is one service of the stack, as the Compose file defines it.
 
 mod follow;
 mod route_handover;
@@ -115,7 +117,7 @@ impl<'a> StackDeployment<'a> {
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
         self.send_services(remaining, invocation).await?;
-        if self.args.wait_queued || !(self.args.patience.is_detached() && remaining.is_empty()) {
+        if self.args.wait_queued || !(self.args.wait.is_detached() && remaining.is_empty()) {
             for member in &self.stack.services {
                 Box::pin(self.follow_queued_change(member, invocation)).await?;
             }

@@ -1,4 +1,6 @@
 //! `volume restore --cancel VOLUME[/PART]`
+//!
+//! A *part* is one node-local instance of a volume.
 
 use cluster_client::Error;
 use cluster_pb::control::v1::CancelRestoreRequest;

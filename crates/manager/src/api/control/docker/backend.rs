@@ -59,7 +59,7 @@ impl Calls {
     }
 }
 
-/// Converts a gRPC status to a failure. A status without an error code means that the connection broke.
+/// Converts a gRPC status to an `ApiError`. A status without an error code means that the connection broke.
 fn failure(error: impl Into<Status>) -> ApiError {
     let status = error.into();
     ApiError::new(code_of(&status).unwrap_or(Code::Stopping), status.message())

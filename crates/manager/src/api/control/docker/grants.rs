@@ -1,8 +1,8 @@
 //! Reads the permissions of a task's Docker socket from the state.
 //!
 //! The socket must be enabled both in the task's revision and in the service's current revision, so that revoking it
-//! does not wait for a rollout. The launches of a scheduled job have copies of the job's spec, but the job's own spec
-//! applies.
+//! does not wait for a rollout. Each launch (run) of a scheduled job is a child service with a copy of the job's spec.
+//! For its tasks, the current revision is read from the parent.
 
 use std::time::Duration;
 
@@ -71,8 +71,8 @@ fn find_socket(state: &State, node: NodeId, id: TaskId) -> Result<SocketAccess<'
 }
 
 fn current_grant(state: &State, node: NodeId, task: TaskId) -> Result<AccessGrant, String> {
-    let SocketAccess { socket, owner: holder } = find_socket(state, node, task)?;
-    let (spec, service) = (&holder.spec, holder.spec.name.clone());
+    let SocketAccess { socket, owner } = find_socket(state, node, task)?;
+    let (spec, service) = (&owner.spec, owner.spec.name.clone());
     let Some(current) = &spec.task.container.options.docker_socket else {
         return Err(format!(
             "service {service} has no Docker socket any more. Use clusterctl service update \

@@ -1,8 +1,8 @@
 //! Serves the logs of tasks whose node is down or removed. Other workers, the keepers, hold a copy of each task's last
 //! lines. This module fetches these lines, and adds notices about their origin for the client.
 //!
-//! A node may have had several keepers in succession. Each keeper received all last lines when it started, so the
-//! keeper with a task's newest line is used.
+//! A node may have had several keepers in succession. Each new keeper first receives all of the node's last lines, so
+//! only the response with a task's newest line is used.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::{Duration, UNIX_EPOCH};

@@ -1,4 +1,7 @@
 //! Handlers for volume backups, restores, and the cluster's backup settings.
+//!
+//! A *part* is one node-local instance of a volume, and its *home* is the node that stores it. A *ticket* is the random
+//! id of one backup or restore. *Partners* are the other parts that are backed up or restored at the same time.
 
 use std::time::Duration;
 
@@ -95,8 +98,8 @@ pub async fn update_data_settings(
     Ok(pb::UpdateDataSettingsResponse {})
 }
 
-/// Records which parts have backups at the current target, so that they do not start empty after the loss of their
-/// node.
+/// Before the target changes, records which parts have backups at the current target, so that such a part does not
+/// start empty after the loss of its node.
 async fn remember_target(context: &ManagerContext, next: &str) -> Result<(), ApiError> {
     let state = context.read(false).await?.state;
     let has_backups = state

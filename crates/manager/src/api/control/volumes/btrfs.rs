@@ -28,7 +28,7 @@ pub fn check_volume(state: &State, name: &str, spec: &VolumeSpec) -> Result<(), 
     parts.try_for_each(|part| check_node(state, name, part.home))
 }
 
-/// Rejects a node without btrfs as the home of a volume that needs it.
+/// Rejects a node without btrfs as the location of a volume that needs btrfs.
 pub fn check_node(state: &State, name: &str, node: NodeId) -> Result<(), ApiError> {
     let Some(node) = state.node(node).filter(|node| node.description.worker.lacks_btrfs) else {
         return Ok(());

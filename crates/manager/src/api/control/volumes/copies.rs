@@ -1,4 +1,8 @@
-//! Handlers for manual takeovers by a second copy, and for rollbacks that include volume data.
+//! Handlers for manual takeovers, and for rollbacks that include volume data.
+//!
+//! A *part* is one node-local instance of a volume, and its *home* is the node that stores it. A *takeover* is the
+//! failover to the *second copy*, the replica on another node. Replaced data is *set aside*: kept for a limited time. A
+//! *ticket* is the random id of one operation.
 
 use cluster_model::volume::change::{DataChange, PartAt};
 use cluster_model::volume::copies::TakeoverCause;
@@ -97,7 +101,7 @@ pub async fn roll_back_data(
                 cause: AsideCause::Rollback.to_string(),
             })
         });
-        let snapshot = Some(protection::snapshot(snapshot));
+        let snapshot = Some(protection::snapshot_to_pb(snapshot));
         pb::RolledBackPart { part: at.to_string(), snapshot, set_aside }
     });
     let parts = parts.collect();

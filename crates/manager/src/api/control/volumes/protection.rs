@@ -1,5 +1,8 @@
-//! Encodes the protection of a part (second copy, snapshots and backups) for users, and computes the volume size that
-//! the protection requires.
+//! Encodes the protection of a part for users: its second copy (replica on another node), snapshots and backups. Also
+//! computes the volume size that the protection requires.
+//!
+//! A *part* is one node-local instance of a volume. *Set-aside* data is earlier content that was kept when it was
+//! replaced.
 
 use cluster_model::State;
 use cluster_model::volume::backups::BackupRecord;
@@ -25,24 +28,27 @@ pub(super) fn protection_to_pb(
     now_ms: u64,
 ) -> pb::VolumePart {
     let backups = pb::PartBackups {
-        last: part.backups.last.as_ref().map(backup),
+        last: part.backups.last.as_ref().map(backup_to_pb),
         running: part.backups.run.iter().map(|run| run.work.to_string()).collect(),
-        backed_up: part.backups.backed_up.as_ref().map(outcome),
-        checked: part.backups.checked.as_ref().map(outcome),
+        backed_up: part.backups.backed_up.as_ref().map(outcome_to_pb),
+        checked: part.backups.checked.as_ref().map(outcome_to_pb),
         overdue: backups::is_overdue(volume, part, now_ms),
     };
     pb::VolumePart {
         stored_as: volume.part_storage(part).to_string(),
         converting: volume.needs_conversion(part) && part.epoch > 0,
-        second: part.second.as_ref().map(|copy| second_copy(state, copy, age_ms, now_ms)),
-        replacement: part.replacement.as_ref().map(|copy| second_copy(state, copy, None, now_ms)),
+        second: part.second.as_ref().map(|copy| second_copy_to_pb(state, copy, age_ms, now_ms)),
+        replacement: part
+            .replacement
+            .as_ref()
+            .map(|copy| second_copy_to_pb(state, copy, None, now_ms)),
         lacks_second: why_no_second_copy(state, volume, part).unwrap_or_default().to_owned(),
-        snapshots: part.snapshots.iter().map(snapshot).collect(),
-        set_aside: part.asides.iter().map(|entry| aside(state, entry)).collect(),
+        snapshots: part.snapshots.iter().map(snapshot_to_pb).collect(),
+        set_aside: part.asides.iter().map(|entry| set_aside_to_pb(state, entry)).collect(),
         backups: (backups != pb::PartBackups::default()).then_some(backups),
         former_backup_target: part.former_backup_target.clone(),
         restoring: part.restore.is_some(),
-        restored: part.restored.as_ref().map(outcome),
+        restored: part.restored.as_ref().map(outcome_to_pb),
         rollback_remedy: state
             .failed_rollback(part)
             .map(failed_rollback_remedy)
@@ -53,7 +59,7 @@ pub(super) fn protection_to_pb(
     }
 }
 
-fn second_copy(
+fn second_copy_to_pb(
     state: &State,
     second_copy: &SecondCopy,
     age_ms: Option<u64>,
@@ -73,12 +79,12 @@ fn second_copy(
     }
 }
 
-pub(super) fn snapshot(snapshot: &PartSnapshot) -> pb::VolumeSnapshot {
+pub(super) fn snapshot_to_pb(snapshot: &PartSnapshot) -> pb::VolumeSnapshot {
     let PartSnapshot { number, at_ms, of_revision, before_revision, .. } = *snapshot;
     pb::VolumeSnapshot { number, at_ms, of_revision, before_revision }
 }
 
-pub(super) fn aside(state: &State, aside: &SetAsideData) -> pb::SetAside {
+pub(super) fn set_aside_to_pb(state: &State, aside: &SetAsideData) -> pb::SetAside {
     pb::SetAside {
         number: aside.number,
         node: node_name(state, aside.node),
@@ -88,12 +94,12 @@ pub(super) fn aside(state: &State, aside: &SetAsideData) -> pb::SetAside {
     }
 }
 
-fn backup(backup: &BackupRecord) -> pb::Backup {
+fn backup_to_pb(backup: &BackupRecord) -> pb::Backup {
     let BackupRecord { id, at_ms, bytes, method } = backup.clone();
     pb::Backup { id, at_ms, bytes, method: method.name().to_owned(), set: Vec::new() }
 }
 
-fn outcome(outcome: &OperationOutcome) -> pb::WorkOutcome {
+fn outcome_to_pb(outcome: &OperationOutcome) -> pb::WorkOutcome {
     let OperationOutcome { ticket, at_ms, error } = outcome.clone();
     pb::WorkOutcome { ticket, at_ms, error: error.unwrap_or_default() }
 }

@@ -6,7 +6,7 @@ use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::secrets::template;
 use cluster_model::{DesiredState, Service, State, Task, TaskId, TaskSpec};
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Out;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_raft::StateView;
 use cluster_wire::assignment_state::{self, AssignmentState};
 use cluster_wire::spec::task_spec_to_pb;
@@ -63,7 +63,7 @@ impl OutboundHandler<'_> {
             let (term, version, sequence) = (view.term, view.applied_index, self.sequence);
             let confirmation =
                 pb::Assignments { term, version, sequence, as_held: true, ..Default::default() };
-            return self.send(Out::Assignments(confirmation)).await;
+            return self.send(ToWorker::Assignments(confirmation)).await;
         }
         let tasks = view.state.tasks_of_node(self.worker.node);
         let tasks = tasks.filter_map(|task| self.build_assignment(&view.state, task)).collect();
@@ -175,7 +175,7 @@ impl OutboundHandler<'_> {
                 removed: removed.take().unwrap_or_default(),
                 as_held: false,
             };
-            self.send(Out::Assignments(message)).await?;
+            self.send(ToWorker::Assignments(message)).await?;
             if !more {
                 return Ok(());
             }
@@ -192,7 +192,7 @@ impl OutboundHandler<'_> {
         for ((file, version, task), content) in new {
             let task_id = task.map(|task| task.to_string()).unwrap_or_default();
             let content = content.expose().to_vec();
-            self.send(Out::TaskFile(pb::TaskFile { file, version, content, task_id })).await?;
+            self.send(ToWorker::TaskFile(pb::TaskFile { file, version, content, task_id })).await?;
         }
         Ok(())
     }

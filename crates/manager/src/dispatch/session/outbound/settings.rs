@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cluster_model::ClusterVersion;
 use cluster_model::State;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::dispatcher::v1::manager_message::Item as Out;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_raft::StateView;
 use cluster_wire::ApiError;
 
@@ -36,7 +36,7 @@ impl OutboundHandler<'_> {
             return Ok(());
         }
         self.managers.clone_from(&addresses);
-        self.send(Out::Managers(pb::Managers { addresses })).await
+        self.send(ToWorker::Managers(pb::Managers { addresses })).await
     }
 
     /// Sends the metrics tokens and certificates, if they changed. Nothing is sent from a stale state, which could
@@ -55,7 +55,7 @@ impl OutboundHandler<'_> {
         else {
             return Ok(());
         };
-        self.send(Out::Scraping(config)).await
+        self.send(ToWorker::Scraping(config)).await
     }
 
     /// Sends the trusted CAs and the revocations, if they changed.
@@ -67,7 +67,7 @@ impl OutboundHandler<'_> {
         self.trust_version = Some(version);
         let revoked = state.security().into_iter().flat_map(|security| security.revoked.keys());
         let confirm = state.ca_unconfirmed_members().any(|id| id == self.worker.node);
-        self.send(Out::Trust(pb::Trust {
+        self.send(ToWorker::Trust(pb::Trust {
             confirm,
             cas: state.trusted_cas(),
             cert_validity_s: state.cert_validity_s(),
@@ -83,7 +83,7 @@ impl OutboundHandler<'_> {
             return Ok(());
         }
         self.logins.clone_from(&logins);
-        self.send(Out::Logins(logins)).await
+        self.send(ToWorker::Logins(logins)).await
     }
 
     /// Sends the log targets, if they changed. Nothing is sent from a stale state, because the worker discards its read
@@ -100,15 +100,15 @@ impl OutboundHandler<'_> {
             return Ok(());
         };
         self.log_orders = Some(targets.clone());
-        self.send(Out::LogOrders(Arc::unwrap_or_clone(targets))).await
+        self.send(ToWorker::LogOrders(Arc::unwrap_or_clone(targets))).await
     }
 
-    /// Sends the keeper of the worker's last lines, if it changed.
+    /// Sends the worker's keeper (another worker that stores its last log lines), if it changed.
     async fn send_keeper(&mut self, state: &State) -> Result<(), ApiError> {
         let node = state.node(self.worker.node).filter(|_| self.mailbox.supports.search);
         let keeper = node.map(|node| self.dispatch.logs.keepers.keeper_for(node));
         match keeper.filter(|new| self.keeper.replace(new.clone()).as_ref() != Some(new)) {
-            Some(keeper) => self.send(Out::Keeper(keeper)).await,
+            Some(keeper) => self.send(ToWorker::Keeper(keeper)).await,
             None => Ok(()),
         }
     }
@@ -126,6 +126,6 @@ impl OutboundHandler<'_> {
         }
         self.shared.set_lease(work.ship.iter().any(|part| part.leased));
         self.volume_work = Some(work.clone());
-        self.send(Out::VolumeWork(work)).await
+        self.send(ToWorker::VolumeWork(work)).await
     }
 }

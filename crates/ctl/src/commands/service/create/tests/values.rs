@@ -60,7 +60,7 @@ fn parse_flag(flag: &str, value: &str) -> Result<String, String> {
     };
     let format_error = |error: Error| format!("{error} {}", error.hint.clone().unwrap_or_default());
     let spec = build_spec(&args, &mut Vec::new()).map_err(format_error)?;
-    check::new_spec(&spec).map_err(format_error)?;
+    check::validate_new_spec(&spec).map_err(format_error)?;
     Ok(spec_value(flag, &spec))
 }
 

@@ -1,4 +1,7 @@
 //! Follows the progress of changes that the managers have queued.
+//!
+//! A `member` is one service of the stack, as the Compose file defines it. To *withdraw* a queued change is to cancel
+//! it.
 
 use std::time::{Duration, Instant};
 
@@ -56,7 +59,7 @@ impl StackDeployment<'_> {
                 return Ok(());
             }
         }
-        match self.wait_until_dequeued(member, version, self.args.patience.wait_timeout()).await? {
+        match self.wait_until_dequeued(member, version, self.args.wait.wait_timeout()).await? {
             None => self.confirm_applied(member, invocation).await,
             Some(queued) if queued.failure.is_empty() => {
                 self.first_error.get_or_insert(Error::timed_out(describe(&queued)));

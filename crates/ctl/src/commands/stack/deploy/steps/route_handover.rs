@@ -3,6 +3,8 @@
 //! The managers write one service at a time, and the old owner may come later in the deploy or depend on the new owner.
 //! The old owner is therefore updated to release only the route or port, just before the new owner is written. If that
 //! write fails, the old owner is restored.
+//!
+//! A `member` is one service of the stack, as the Compose file defines it.
 
 use cluster_client::Error;
 use cluster_compose::stack::StackService;

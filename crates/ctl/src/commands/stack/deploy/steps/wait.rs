@@ -1,4 +1,6 @@
 //! Waits for the services of a deploy to converge, until a signal interrupts the wait.
+//!
+//! A `member` is one service of the stack, as the Compose file defines it.
 
 use cluster_client::{Error, Exit};
 use cluster_compose::stack::{DependencyCondition, ServiceDependency, StackService};
@@ -82,7 +84,7 @@ impl StackDeployment<'_> {
         let only_started = dependency.condition == DependencyCondition::Started;
         let check_time = self.check_times.get(&dependency.service).copied().unwrap_or_default();
         let wait_args =
-            self.args.patience.for_dependency(only_started).with_health_check_timeout(check_time);
+            self.args.wait.for_dependency(only_started).with_health_check_timeout(check_time);
         let on_signal = |signal| {
             interrupted_error(signal, &format!("interrupted while {status}"), &self.stack.name)
         };
@@ -119,7 +121,7 @@ impl StackDeployment<'_> {
     pub async fn finish(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
         let stack = self.stack;
         let hint = format!("see `clusterctl stack ps {}`", stack.name);
-        let is_detached = self.args.patience.is_detached();
+        let is_detached = self.args.wait.is_detached();
         let signal = if is_detached { None } else { self.take_pending_signal() };
         let is_pending = |member: &&StackService| {
             self.goals.contains_key(&member.key) && !self.skipped.contains(&member.key)
@@ -134,7 +136,7 @@ impl StackDeployment<'_> {
             let names =
                 stack.services.iter().filter(is_unfinished).map(|member| member.spec.name.as_str());
             let names = names.collect::<Vec<_>>().join(", ");
-            if !names.is_empty() && !self.args.patience.is_quiet() {
+            if !names.is_empty() && !self.args.wait.is_quiet() {
                 invocation.printer.message(&format!("not waited for {names}; {hint}"));
             }
             return self.final_result(signal, invocation);
@@ -152,7 +154,7 @@ impl StackDeployment<'_> {
             }
             let check_time = self.check_times.get(&member.key).copied().unwrap_or_default();
             let wait_args =
-                self.args.patience.settling_since(*started).with_health_check_timeout(check_time);
+                self.args.wait.settling_since(*started).with_health_check_timeout(check_time);
             let signal = tokio::select! {
                 result = converge::wait_for_goal(invocation, &mut self.client, goal, &wait_args) => match result {
                     Ok(ConvergenceOutcome::Reached) => None,
@@ -190,7 +192,7 @@ impl StackDeployment<'_> {
             .filter(is_routed)
             .map(|service| service.spec.name.as_str())
             .collect();
-        let (printer, wait_args) = (&mut invocation.printer, &self.args.patience);
+        let (printer, wait_args) = (&mut invocation.printer, &self.args.wait);
         let verified = async {
             // If a deploy failed because the port of a route was closed, repeating it changes nothing but must fail
             // too.

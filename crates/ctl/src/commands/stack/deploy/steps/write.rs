@@ -1,4 +1,6 @@
 //! Creates or updates one service so that it matches the Compose file.
+//!
+//! A `member` is one service of the stack, as the Compose file defines it.
 
 use std::time::{Duration, Instant};
 
@@ -197,7 +199,7 @@ impl StackDeployment<'_> {
             return self.report_applied(member, change, invocation).await;
         }
         invocation.printer.message(&format!("service {} is queued{until}", member.spec.name));
-        if self.args.patience.is_detached() {
+        if self.args.wait.is_detached() {
             warn(invocation, &std::mem::take(&mut change.warnings));
         }
         self.unfinished
