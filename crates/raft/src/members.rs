@@ -18,8 +18,6 @@ use super::node::RaftNode;
 use super::propose::{AttemptError, classify_rpc_error};
 use super::types::Node;
 
-const VERSION_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
-
 /// A manager in the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftMember {
@@ -149,20 +147,7 @@ impl RaftNode {
         if existing.is_some_and(|member| member.voter) {
             return Ok(self.view().applied_index);
         }
-        // A manager that runs an older release stops at the first entry that it cannot read and would never catch up,
-        // so the wait below also ends when the manager reports an older version.
-        let is_older = async {
-            loop {
-                tokio::time::sleep(VERSION_POLL_INTERVAL).await;
-                if self.check_new_voter(id).is_err() {
-                    break;
-                }
-            }
-        };
-        tokio::select! {
-            taught = self.add_learner_and_wait(id, address) => taught?,
-            () = is_older => {}
-        }
+        self.add_learner_and_wait(id, address).await?;
         if let Err(reason) = self.check_new_voter(id) {
             // Remove the rejected manager completely, so that it does not remain a learner.
             let remove = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));

@@ -3,6 +3,7 @@
 use cluster_model::ingress::{PORTS, RouteTls};
 use cluster_model::validate;
 use cluster_pb::types::v1 as pb;
+use cluster_pb::types::v1::service_spec::Mode;
 use cluster_values::amount::{ReplicaSetting, per_replica, replicas_or_range};
 use cluster_values::route::{is_route_option, route, route_name};
 use cluster_wire::ingress::{route_from_pb, routing_from_pb};
@@ -73,7 +74,14 @@ pub fn check(service: &YamlField<'_>, member: &StackService) -> Result<(), Compo
         return Ok(());
     };
     let key = if field.starts_with("scaling") { SCALING_KEY } else { ROUTES_KEY };
-    let problem = problem.replace("with --route, or give --replicas one number", "in `x-routes`");
+    // The managers' message for autoscaling without a route suggests flags, so name the Compose key instead.
+    let is_replicated = matches!(member.spec.mode(), Mode::Unspecified | Mode::Replicated);
+    let has_only_redirects = member.routing.routes.iter().all(|route| !route.redirect.is_empty());
+    let problem = if field == "scaling" && is_replicated && has_only_redirects {
+        "counts the requests of routes, and there is none; add one in `x-routes`".to_owned()
+    } else {
+        problem
+    };
     let key_prefix = field.split_once("].").map(|(_, key)| format!("{key} ")).unwrap_or_default();
     Err(service.get(key).as_ref().unwrap_or(service).error(key_prefix + &problem))
 }

@@ -91,10 +91,8 @@ impl FromStr for InsecureRegistry {
         const USAGE: &str = "a block is an address and the number of its fixed bits, as 10.0.0.0/8";
         let address: IpAddr = address.parse().map_err(|_| USAGE)?;
         let prefix: u8 = prefix.parse().map_err(|_| USAGE)?;
-        match prefix > if address.is_ipv4() { 32 } else { 128 } {
-            true => Err(USAGE),
-            false => Ok(Self::Cidr { address, prefix }),
-        }
+        let max_prefix = if address.is_ipv4() { 32 } else { 128 };
+        if prefix > max_prefix { Err(USAGE) } else { Ok(Self::Cidr { address, prefix }) }
     }
 }
 

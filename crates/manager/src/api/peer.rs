@@ -170,8 +170,9 @@ impl Peer for PeerService {
         if caller != id {
             return Err(ApiError::new(Code::WrongRole, "a manager may only join as itself").into());
         }
-        let pb::JoinGroupRequest { name, address, spare, .. } = request;
-        admission::admit(&self.context, AdmissionRequest { id, name, address, spare }).await?;
+        let pb::JoinGroupRequest { name, address, spare, version, .. } = request;
+        let request = AdmissionRequest { id, name, address, spare, version: version.into() };
+        admission::admit(&self.context, request).await?;
         Ok(Response::new(pb::JoinGroupResponse {}))
     }
 

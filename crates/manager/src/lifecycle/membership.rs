@@ -47,7 +47,7 @@ pub async fn ensure_member(
     }
     let (node_id, advertise) = (context.node_id.to_string(), cli.advertised().to_string());
     let request =
-        JoinGroupRequest { node_id, name: name.to_owned(), address: advertise, spare: cli.spare };
+        JoinGroupRequest { node_id, name: name.to_owned(), address: advertise, spare: cli.spare, version: cluster_model::ClusterVersion::CURRENT.into() };
     // Try the configured managers and any that are discovered meanwhile, because the configured managers may be gone by
     // then.
     let addresses = || {

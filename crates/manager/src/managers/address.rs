@@ -124,10 +124,11 @@ async fn report_address(
     address: &str,
 ) -> Result<(), ApiError> {
     let (id, name, address) = (context.node_id, name.to_owned(), address.to_owned());
+    let version = cluster_model::ClusterVersion::CURRENT;
     if context.raft.leadership().borrow().this_node_leads_and_caught_up {
-        return admit(context, AdmissionRequest { id, name, address, spare: true }).await;
+        return admit(context, AdmissionRequest { id, name, address, spare: true, version }).await;
     }
-    let request = JoinGroupRequest { node_id: id.to_string(), name, address, spare: true };
+    let request = JoinGroupRequest { node_id: id.to_string(), name, address, spare: true, version: version.into() };
     let mut last_error = ApiError::new(Code::NoLeader, "nobody leads yet");
     for peer_address in peers {
         let Err(ApiError { code, message, .. }) =

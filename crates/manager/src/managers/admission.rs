@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use cluster_daemon::error_chain;
 use cluster_identity::TlsClient;
-use cluster_model::{Command, ManagerMember, NodeId, State};
+use cluster_model::{ClusterVersion, Command, ManagerMember, NodeId, State};
 use cluster_wire::{ApiError, Code};
 
 use super::handover;
@@ -29,11 +29,13 @@ pub struct AdmissionRequest {
     pub address: String,
     /// Whether the manager joins as a spare (a non-voting member).
     pub spare: bool,
+    /// The version of the manager's program, or 0 for releases that do not report it.
+    pub version: ClusterVersion,
 }
 
 /// Admits a manager through the leader. Any manager may handle a join, but only the leader handles an address change.
 pub async fn admit(context: &ManagerContext, request: AdmissionRequest) -> Result<(), ApiError> {
-    let AdmissionRequest { id, name, address, spare } = request;
+    let AdmissionRequest { id, name, address, spare, version } = request;
     cluster_model::validate::name("name", &name)?;
     if address.parse::<std::net::SocketAddr>().is_err() {
         let problem = "is not an IP address and port";
@@ -43,6 +45,13 @@ pub async fn admit(context: &ManagerContext, request: AdmissionRequest) -> Resul
     if view.state.is_revoked(id) {
         let message = format!("manager {id} was removed from the cluster");
         return Err(ApiError::new(Code::Removed, message));
+    }
+    // An older program would stop at the first log entry that it cannot read, possibly before it reports its version.
+    if version.max(ClusterVersion::V0_3) < view.state.version() {
+        let message = format!(
+            "manager {id} runs an older program than the others; upgrade it and join again"
+        );
+        return Err(ApiError::new(Code::NotNow, message));
     }
     let existing = check_conflicts(&view.state, id, &name, &address)?;
     let from = existing

@@ -117,7 +117,11 @@ async fn only_members_can_renew_certificates() {
         name: name.into(),
         address: address.into(),
         spare: false,
+        version: cluster_model::ClusterVersion::CURRENT.into(),
     };
+    // Managers of 0.3.0 report no version, and cannot read the log of this cluster.
+    let older = peer::JoinGroupRequest { version: 0, ..request("manager-2", "127.0.0.1:1") };
+    assert_eq!(expect_error(peer_client.join_group(older).await).0, Code::NotNow);
     let taken = expect_error(peer_client.join_group(request("manager-1", "127.0.0.1:1")).await);
     assert_eq!(taken.0, Code::NameTaken);
     assert_eq!(

@@ -329,7 +329,7 @@ fn aborted_move_keeps_part_on_its_home() {
         if ends_by_error {
             report_pass(&mut fixture, true, Some("the disk is full"))
         } else {
-            drop(move_to(&mut fixture, None).expect("cancelled"))
+            move_to(&mut fixture, None).expect("cancelled");
         }
         let unmoved = part(&fixture, SLOT_1).expect("known");
         assert_eq!(

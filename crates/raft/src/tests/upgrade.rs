@@ -153,17 +153,13 @@ async fn manager_stops_with_reason_at_unsupported_command() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn older_manager_cannot_join_newer_group() {
-    let last_is_older = |config: &mut RaftConfig| {
-        config.version = if config.node_id == NodeId(3) { OLD } else { NEW };
-    };
-    let group = TestGroup::start_unjoined(3, last_is_older).await;
-    let first = group.managers[0].node();
-    first.bootstrap(bootstrap_command()).await.unwrap();
-    let (second, third) = (&group.managers[1], &group.managers[2]);
-    first.add_manager(second.id, &second.address.to_string(), false).await.unwrap();
-    let error = first.add_manager(third.id, &third.address.to_string(), false).await.unwrap_err();
+    let mut group = TestGroup::start_unjoined(2, with_version(OLD)).await;
+    group.managers[0].node().bootstrap(bootstrap_command()).await.unwrap();
+    restart(&mut group, 0, NEW).await;
+    let (first, second) = (group.managers[0].node(), &group.managers[1]);
+    let error = first.add_manager(second.id, &second.address.to_string(), false).await.unwrap_err();
     assert!(error.to_string().contains("older program"), "{error}");
-    assert_eq!(first.members().len(), 2, "the rejected manager is still a member");
+    assert_eq!(first.members().len(), 1, "the rejected manager is still a member");
 }
 
 /// Followers need the versions so that a failover does not delay newer commands.

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, Error, bail};
 use cluster_daemon::{
     DataDirLock, OnError, Scope, ScopeFailure, build_info, memory, panics, systemd, telemetry,
 };
@@ -197,9 +197,8 @@ async fn start_worker(
 ) -> anyhow::Result<(WorkerHandle, Arc<ReplicationService>, bool)> {
     // Validate the resource flags before joining a cluster.
     let reserve = args.system_reserve.unwrap_or_default();
-    let to_error = |problem: String| anyhow::anyhow!(problem);
-    let capacity = resources::allocatable(description::capacity(), reserve).map_err(to_error)?;
-    let generic = resources::collect_generic(&args.generic_resource).map_err(to_error)?;
+    let capacity = resources::allocatable(description::capacity(), reserve).map_err(Error::msg)?;
+    let generic = resources::collect_generic(&args.generic_resource).map_err(Error::msg)?;
     systemd::status("joining the cluster, unless already a member");
     let (identity, member) = load_or_join(args, &data).await?;
     systemd::status("taking over containers");
@@ -282,10 +281,9 @@ async fn start_worker(
     let image_gc = run_image_gc(node.clone(), revision_images.clone(), args.image_disk_limit);
     scope.spawn("images", OnError::Log, image_gc);
     scope.spawn("measure", OnError::Log, worker.stats.clone().run());
-    scope.spawn("disk", OnError::Log, {
-        let node = node.clone();
-        async move { disk::watch(node.data.root(), &node.health).await }
-    });
+    let host = node.clone();
+    let watch_disk = async move { disk::watch(host.data.root(), &host.health).await };
+    scope.spawn("disk", OnError::Log, watch_disk);
     scope.spawn("network", OnError::Shutdown, network.maintain(node.clone(), session.clone()));
     if args.advertise.is_none() {
         let watcher = address::watch_changes(node.clone(), session.clone(), advertise);

@@ -66,6 +66,8 @@ async fn readiness_failure_stops_traffic_and_liveness_failure_stops_task() {
     host.runtime.set_exec_behaviour("/check", ScriptedExec::Exit(7, "no database".into()));
     let report = session.await_state(&id(1), "failed").await;
     assert_eq!(report.error, "unhealthy: /check: exit code 7: no database");
+    // The Docker API redacts the check's output by its position in this message.
+    assert_eq!(cluster_wire::legacy::without_check_output(&report.error), "unhealthy: /check: exit code 7");
     assert_eq!(report.exit_code, Some(143));
     host.stop_worker(scope).await;
 }

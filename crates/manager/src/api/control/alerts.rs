@@ -151,7 +151,7 @@ fn check_ca(field: &str, pem: &str) -> Result<(), ApiError> {
     }
     trusted_roots(pem)
         .map(drop)
-        .map_err(|error| ApiError::invalid_field(field, &error_chain(&error)))
+        .map_err(|error| ApiError::invalid_field(field, error_chain(&error)))
 }
 
 fn spec_from_pb(target: pb::AlertTarget) -> Result<AlertTargetSpec, ApiError> {

@@ -151,7 +151,7 @@ fn parse_upload(
         CertificateChain::parse(host, &request.chain, &request.key, now_unix).map_err(|error| {
             ApiError::invalid_field(
                 if error.is_key_error() { "key" } else { "chain" },
-                &error_chain(&error),
+                error_chain(&error),
             )
         })?;
     // A certificate that is not yet valid would replace a working one.
@@ -159,7 +159,7 @@ fn parse_upload(
         let from = cluster_identity::format_date(upload.not_before);
         return Err(ApiError::invalid_field(
             "chain",
-            &format!("it is valid only from {from}; upload it then"),
+            format!("it is valid only from {from}; upload it then"),
         ));
     }
     Ok(upload)

@@ -227,6 +227,10 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
         W::LogTargetFails => |f, on| f.log_progress().error = text(on, "connection refused"),
         W::LogLinesLost => |f, on| f.log_progress().lost_lines += u64::from(on),
         W::LogForwardingOutdated => |f, on| {
+            // Remove the route, for which an old worker would raise a second warning.
+            if on {
+                f.remove_service(WEB);
+            }
             f.log_progress();
             set_old_version(f, on);
         },

@@ -145,13 +145,10 @@ fn step(world: &mut TestWorld, volume: &str, op: &VolumeOp) -> Option<()> {
             };
             Command::ChangeData { change, at_ms }
         }
-        VolumeOp::Move(to) => Command::MovePart {
-            volume: name,
-            part: FIRST_PART,
-            to: Some(NodeId(to)),
-            ticket,
-            at_ms,
-        },
+        VolumeOp::Move(node) => {
+            let (part, to) = (FIRST_PART, Some(NodeId(node)));
+            Command::MovePart { volume: name, part, to, ticket, at_ms }
+        }
         VolumeOp::Restore(kind) => {
             let kept = vec![PartSnapshot {
                 number: 1,

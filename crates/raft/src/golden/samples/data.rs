@@ -90,11 +90,9 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
         before_revision: 2,
     };
     let (state, trouble) = (CopyState::Current, Some("slow".into()));
-    let down =
-        PlanStep::NodeDown { node: HOME, version: FIRST_INDEX + 1, message: Arc::from("silent") };
     let (name, volume) = ("trial".into(), "kept".into());
     let from = RestorePoint::Backup { id: "00ff00ff".into(), command: String::new() };
-    vec![
+    let mut commands = vec![
         ("", register(HOME, "home")),
         ("", ready(HOME)),
         ("", register(OTHER, "other")),
@@ -151,6 +149,16 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
                 ticket: 4,
             }),
         ),
+    ];
+    commands.extend(takeover_sequence());
+    commands
+}
+
+/// Continues [`command_sequence`]: the home fails, and its second copy takes over.
+fn takeover_sequence() -> Vec<(&'static str, Command)> {
+    let down =
+        PlanStep::NodeDown { node: HOME, version: FIRST_INDEX + 1, message: Arc::from("silent") };
+    vec![
         ("", Command::Plan { at_ms: AT_MS, changes: vec![down] }),
         (
             "data-order-takeover",

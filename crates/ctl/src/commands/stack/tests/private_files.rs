@@ -19,12 +19,12 @@ fn private_file_is_a_secret_once_all_managers_are_upgraded() {
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
     let file = file.display().to_string();
     for (versions, common_command_set, kind) in [
-        (["0.4.0", "0.10.0"], 12, FileKind::Secret),
+        (["0.4.0", "0.10.0"], 13, FileKind::Secret),
         // An older manager does not report the command set.
         (["0.4.0", "0.3.0"], 0, FileKind::Config),
         // The version of a manager that is down may be unknown.
         (["0.4.0", ""], 11, FileKind::Config),
-        (["0.4.0", ""], 12, FileKind::Secret),
+        (["0.4.0", ""], 13, FileKind::Secret),
         // The second manager has not responded to the leader since the cluster restarted.
         (["0.4.0", ""], 1, FileKind::Secret),
     ] {
