@@ -35,8 +35,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Generates the table for `src/versions.rs`: each field that has the option `since`, or whose message type contains
-/// such a field.
+/// Generates the table for `src/versions.rs`. The protobuf option `since` names the release that introduced a field.
+/// The table lists each field that has this option, or whose message type contains such a field at any depth.
 fn versioned_fields(pool: &DescriptorPool) -> String {
     let option = pool
         .get_extension_by_name("cluster.types.v1.since")
@@ -49,13 +49,14 @@ fn versioned_fields(pool: &DescriptorPool) -> String {
     };
     let all: Vec<FieldDescriptor> =
         pool.all_messages().flat_map(|message| message.fields().collect::<Vec<_>>()).collect();
-    let mut messages = BTreeSet::new();
+    let mut versioned_messages = BTreeSet::new();
     loop {
-        let fields =
-            all.iter().filter(|field| since(field) > 0 || messages.contains(&type_name(field)));
+        let fields = all
+            .iter()
+            .filter(|field| since(field) > 0 || versioned_messages.contains(&type_name(field)));
         let parents: BTreeSet<String> =
             fields.clone().map(|field| field.parent_message().full_name().into()).collect();
-        if parents == messages {
+        if parents == versioned_messages {
             let rows = fields.map(|field| {
                 format!(
                     "VersionedField {{ message: {:?}, number: {}, name: {:?}, since: {}, is_repeated: {}, type_name: {:?} }},\n",
@@ -69,7 +70,7 @@ fn versioned_fields(pool: &DescriptorPool) -> String {
             });
             return format!("[\n{}]", rows.collect::<String>());
         }
-        messages = parents;
+        versioned_messages = parents;
     }
 }
 

@@ -48,7 +48,8 @@ fn missing_coverage(verdicts: &[ChaosVerdict]) -> Vec<String> {
 
 /// Runs chaos once on a new cluster, and asserts that all checks pass.
 fn run_for_a_minute() -> ChaosVerdict {
-    let cluster = Cluster::without_images("chaos", 3, 3, |options| options.disk = Some(DISK_BYTES));
+    let cluster =
+        Cluster::without_images("chaos", 3, 3, |options| options.disk_bytes = Some(DISK_BYTES));
     cluster.lab().load_image(&install::web_archive()).expect("the image loads");
     let options = ChaosOptions::new(SEED, Duration::from_secs(60));
     let mut log = String::new();

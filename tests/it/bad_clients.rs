@@ -111,7 +111,7 @@ fn update_of_a_stale_version_is_rejected() {
     let address = cluster.address();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(async move {
-        let client = TlsClient::manager(&identity);
+        let client = TlsClient::for_any_manager(&identity);
         let channel = connect(&address, &client, &ChannelOptions::default()).await;
         let mut control = ControlClient::new(channel.expect("a connection"));
         let read =

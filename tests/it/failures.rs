@@ -151,7 +151,7 @@ fn lost_worker_is_replaced_and_stale_tasks_stop() {
 
     // A partitioned worker keeps running its stale task, and stops it when the partition heals.
     let partitioned = after[0].node.clone();
-    cluster.lab().cut(&partitioned).expect("cut");
+    cluster.lab().partition(&partitioned).expect("cut");
     until("a replacement during the partition", HANG_TIMEOUT, || {
         let running: Vec<Task> =
             cluster.running("web").into_iter().filter(|task| task.node != partitioned).collect();

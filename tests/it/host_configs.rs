@@ -112,7 +112,11 @@ fn id_set<'a>(id_set: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
 
 #[test]
 fn cluster_works_with_ipv6_only_and_two_interfaces() {
-    let wiring = NetworkLayout { family: IpFamily::Ipv6, public: true, secondary: false };
+    let wiring = NetworkLayout {
+        family: IpFamily::Ipv6,
+        has_public_network: true,
+        uses_secondary_address: false,
+    };
     let cluster = start_cluster("ipv6", wiring, &[]);
     let nodes = cluster.lab().status().expect("the lab's status");
     let workers = nodes.iter().filter(|node| node.name.starts_with("worker"));
@@ -131,7 +135,7 @@ fn cluster_works_with_ipv6_only_and_two_interfaces() {
 
 #[test]
 fn cluster_works_with_secondary_addresses_and_clock_skew() {
-    let wiring = NetworkLayout { secondary: true, ..NetworkLayout::default() };
+    let wiring = NetworkLayout { uses_secondary_address: true, ..NetworkLayout::default() };
     let clocks = [("worker-1", -20 * 60_000), ("worker-2", 20 * 60_000)];
     let cluster = start_cluster("secondary", wiring, &clocks);
     let date = |node: &str| -> i64 {

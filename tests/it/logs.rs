@@ -126,7 +126,7 @@ fn last_lines_survive_node_keeper_and_leader_loss() {
     let managers = ["manager-1", "manager-2", "manager-3"];
     let wait_for_keeper = |keeper: &str| {
         for manager in managers {
-            cluster.lab().cut_link("worker-1", manager).expect("the link is cut");
+            cluster.lab().partition_link("worker-1", manager).expect("the link is cut");
         }
         let notice = format!("worker worker-1 is down: these lines are from {keeper}, up to ");
         for (service, last) in [("quiet", "said once"), ("crash", "cannot reach the database")] {

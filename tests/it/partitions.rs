@@ -36,7 +36,7 @@ fn wait_for_node_state(cluster: &Cluster, node: &str, state: &str) {
 fn wait_policy_never_runs_a_task_twice() {
     let cluster = Cluster::up("wait", 1, 2);
     let task = create_service(&cluster, "web", &["--on-disconnect", "wait"]);
-    cluster.lab().cut(&task.node).expect("cut");
+    cluster.lab().partition(&task.node).expect("cut");
     wait_for_node_state(&cluster, &task.node, "down");
     std::thread::sleep(Duration::from_secs(3));
     let other = if task.node == "worker-1" { "worker-2" } else { "worker-1" };
@@ -73,7 +73,7 @@ fn fenced_task_stops_before_its_replacement_starts() {
     );
     let other = if task.node == "worker-1" { "worker-2" } else { "worker-1" };
     let partitioned_at = Instant::now();
-    cluster.lab().cut(&task.node).expect("cut");
+    cluster.lab().partition(&task.node).expect("cut");
     let mut stopped = None;
     let mut replaced = None;
     while replaced.is_none() && partitioned_at.elapsed() < Duration::from_secs(40) {
@@ -104,7 +104,7 @@ fn storm_reschedules_nothing_and_resolves_itself() {
     let before = cluster.wait_running("web", 5, SHORT_TIMEOUT);
     let partitioned = ["worker-1", "worker-2", "worker-3"];
     for node in partitioned {
-        cluster.lab().cut(node).expect("cut");
+        cluster.lab().partition(node).expect("cut");
     }
     for node in partitioned {
         wait_for_node_state(&cluster, node, "down");

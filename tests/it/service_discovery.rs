@@ -324,7 +324,7 @@ ip route add default via 192.168.50.1
 fn encrypted_network_reaches_worker_behind_nat() {
     // As the manual describes, such a worker advertises its public address.
     let cluster = Cluster::without_images("names-translated", 1, 2, |options| {
-        options.advertise = vec!["worker-2".to_owned()];
+        options.workers_with_advertise = vec!["worker-2".to_owned()];
     });
     cluster.lab().load_image(&install::web_archive()).expect("the image loads");
     load_curl(cluster.lab());

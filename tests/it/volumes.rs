@@ -308,7 +308,7 @@ fn aborted_move_leaves_the_task_in_place() {
     });
     let start_move = || {
         let slow = LinkShaping { rate_kbit: 8_000, ..LinkShaping::default() };
-        cluster.lab().shape(other, slow).expect("a slow link");
+        cluster.lab().shape_traffic(other, slow).expect("a slow link");
         cluster.ctl_ok(&["volume", "move", "--detach", "data/1", other]);
         until("data arrives at the other node", SHORT_TIMEOUT, || match count() {
             0 => Err("nothing there".to_owned()),

@@ -109,15 +109,19 @@ impl ReleaseFixtures {
         let expired_from = now - 2 * DEFAULT_VALIDITY.as_secs();
         let workers = [WORKER, SECOND_WORKER].map(|worker| lab.data_path(worker));
         for data in workers.iter().filter(|data| data.exists()) {
-            reissue(&ca, &Identity::load_any_age(data).expect("the worker's identity"), now)
-                .store(data)
-                .expect("the worker's new identity");
+            reissue(
+                &ca,
+                &Identity::load_ignoring_expiry(data).expect("the worker's identity"),
+                now,
+            )
+            .store(data)
+            .expect("the worker's new identity");
         }
         if !locked {
             let data = lab.data_path(MANAGER);
             reissue(
                 &ca,
-                &Identity::load_any_age(&data).expect("the manager's identity"),
+                &Identity::load_ignoring_expiry(&data).expect("the manager's identity"),
                 expired_from,
             )
             .store(&data)

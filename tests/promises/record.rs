@@ -274,7 +274,7 @@ fn record_data_dirs() {
     let has_routes = has_command(&old, "route");
     let cluster = Cluster::without_images(LAB, 1, 1 + usize::from(has_routes), |options| {
         options.bin_dir = lab_bin_dir();
-        options.helper = lab_bin_dir().join("clusterctl");
+        options.helper_binary = lab_bin_dir().join("clusterctl");
         // With a long lease, tests can inspect the restored lab before the worker is declared lost.
         options.lease = Some(Duration::from_secs(120));
     });

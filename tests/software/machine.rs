@@ -29,8 +29,9 @@ impl TestMachine {
 
     /// Like [`Self::with_images`], with the given number of workers.
     pub fn with_workers(name: &str, workers: usize, images: &[&str]) -> Self {
-        let cluster =
-            Cluster::without_images(name, 1, workers, |options| options.disk = Some(DISK_BYTES));
+        let cluster = Cluster::without_images(name, 1, workers, |options| {
+            options.disk_bytes = Some(DISK_BYTES)
+        });
         for image in images {
             cluster.lab().load_image(&image_archive(image)).expect("the image loads");
         }

@@ -88,7 +88,7 @@ impl Cluster {
     ) -> Self {
         let name_lock = lock_name(name);
         let mut options = LabOptions::new(name, install::bin_dir());
-        options.base = install::lab_base().to_owned();
+        options.labs_dir = install::lab_base().to_owned();
         options.managers = managers;
         options.workers = workers;
         adjust(&mut options);
@@ -277,7 +277,7 @@ impl Cluster {
         let status = std::process::Command::new("kill").arg(signal).arg(pid.to_string()).status();
         assert!(status.expect("kill runs").success());
         until(&format!("{program} on {node} exits"), SHORT_TIMEOUT, || {
-            match self.lab().agent_exit(node).map_err(|error| error.to_string())? {
+            match self.lab().agent_exit_status(node).map_err(|error| error.to_string())? {
                 Some(_) => Ok(()),
                 None => Err("the process is running".to_owned()),
             }

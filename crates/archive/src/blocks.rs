@@ -74,8 +74,8 @@ impl<W: Write> BlockWriter<W> {
         self.block[4..BLOCK_HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
         let written = self.out.write_all(&self.block);
         self.block_number += 1;
-        // Reset the block even after a failure, because buffered writers that wrap this writer flush when they are
-        // dropped.
+        // Reset the block even after a failure. A buffered writer that wraps this writer flushes when it is dropped,
+        // and would otherwise append to a block that was already encrypted and sent to the output.
         self.block.truncate(BLOCK_HEADER_BYTES);
         written
     }
@@ -112,7 +112,7 @@ pub struct BlockReader<R> {
     block_number: u64,
     block: Vec<u8>,
     consumed: usize,
-    ended: bool,
+    saw_end_marker: bool,
     error: Option<BlockError>,
     cipher: Option<Box<dyn BlockCipher>>,
 }
@@ -126,7 +126,7 @@ impl<R: Read> BlockReader<R> {
             block_number: 0,
             block: Vec::new(),
             consumed: 0,
-            ended: false,
+            saw_end_marker: false,
             error: None,
             cipher,
         }
@@ -163,7 +163,7 @@ impl<R: Read> BlockReader<R> {
         self.offset += (BLOCK_HEADER_BYTES + size) as u64;
         self.block_number += 1;
         self.consumed = 0;
-        self.ended = block.is_empty();
+        self.saw_end_marker = block.is_empty();
         self.block = block;
         Ok(())
     }
@@ -183,11 +183,11 @@ impl<R: Read> BlockReader<R> {
 
     /// Verifies that no data remains after the decoder has finished.
     pub fn expect_end(&mut self) -> Result<(), BlockError> {
-        if !self.ended && self.consumed == self.block.len() {
+        if !self.saw_end_marker && self.consumed == self.block.len() {
             self.next_block()?;
         }
         let trailing = read_up_to(&mut self.input, &mut [0]).map_err(BlockError::Io)?;
-        if !self.ended || trailing > 0 {
+        if !self.saw_end_marker || trailing > 0 {
             return Err(BlockError::Corrupt {
                 offset: self.offset,
                 reason: "data follows the end of the state",
@@ -197,8 +197,8 @@ impl<R: Read> BlockReader<R> {
     }
 
     /// Verifies all blocks and the end marker without decoding the payload.
-    pub fn check_all(mut self) -> Result<(), BlockError> {
-        while !self.ended {
+    pub fn verify_all_blocks(mut self) -> Result<(), BlockError> {
+        while !self.saw_end_marker {
             self.next_block()?;
         }
         self.expect_end()
@@ -212,7 +212,7 @@ impl<R: Read> Read for BlockReader<R> {
             return Err(io::ErrorKind::InvalidData.into());
         }
         if self.consumed == self.block.len()
-            && !self.ended
+            && !self.saw_end_marker
             && let Err(error) = self.next_block()
         {
             self.error = Some(error);

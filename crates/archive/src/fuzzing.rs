@@ -1,5 +1,5 @@
-//! Support for this crate's fuzz target (feature `fuzzing`). Checksums would stop a fuzzer but not an attacker, so they
-//! are recomputed for fuzzed input.
+//! Support for this crate's fuzz target (feature `fuzzing`). Random input almost never has valid checksums, so it would
+//! not reach the decoder, although a crafted file would. The checksums of fuzzed input are therefore recomputed.
 
 use super::{MAGIC, PREAMBLE_BYTES};
 use crate::blocks::{BLOCK_HEADER_BYTES, checksum};

@@ -36,7 +36,8 @@ const PREAMBLE_BYTES: usize = 8 + 4 + 4 + 4;
 const MAX_HEADER_BYTES: usize = 1 << 20;
 /// A fast zstd level is sufficient, because the state consists mostly of small numbers and repeated values.
 const COMPRESSION_LEVEL: i32 = 3;
-/// Size of the buffer between postcard and zstd. Most fields are a single byte, so they are passed in batches.
+/// Size of the buffer between the serializer (postcard) and zstd. Most fields are a single byte, so the buffer avoids
+/// one zstd call for each field.
 const CODEC_BUFFER_BYTES: usize = 64 << 10;
 
 /// The metadata of a snapshot file.
@@ -251,7 +252,8 @@ fn parse_header(input: &mut impl Read) -> Result<(ArchiveHeader, u64), ArchiveEr
     Ok((header, (PREAMBLE_BYTES + len) as u64))
 }
 
-/// Returns the state and the hash of its bytes. A later release may encode the same state differently.
+/// Decodes the state, and returns it with the hash of the bytes that were read. Encoding the state again could give a
+/// different hash, because a later release may encode the same state differently.
 fn decode<R: Read>(blocks: &mut BlockReader<R>) -> Result<(String, State), ArchiveError> {
     let decompressed = HashingStream::new(zstd::Decoder::new(blocks).map_err(read_error)?);
     let mut decompressed = BufReader::with_capacity(CODEC_BUFFER_BYTES, decompressed);

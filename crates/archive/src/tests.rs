@@ -99,8 +99,8 @@ fn golden_file_remains_readable() {
     assert_eq!((read_header, read_state), (header, state));
 }
 
-/// The golden file has a state format that no release will ever support. `clusterctl` must still be able to save such a
-/// snapshot.
+/// The golden file has a state format that no release will ever support, and represents a snapshot from a newer
+/// manager. `clusterctl` verifies a snapshot with `check` when it saves it, so `check` must accept the file.
 #[test]
 fn check_accepts_unknown_state_format() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/unknown-state.hex");

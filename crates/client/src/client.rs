@@ -1,8 +1,9 @@
 //! The connection to a cluster. It uses the first manager that responds, and fails over to the next.
 //!
-//! *Flow.* A context holds the managers' addresses and the user's certificate. Its managers are dialled in order, and
-//! the next attempt starts as soon as the previous one fails or is slow. The first manager whose certificate and first
-//! bytes are valid is used. Each response carries the managers' addresses; nothing else is persisted between processes.
+//! *Flow.* A context holds the managers' addresses and the user's certificate. The managers are dialled in order, and
+//! the next attempt starts as soon as the previous one fails or is slow. The first manager that presents a valid
+//! certificate and speaks the expected protocol is used. Each response carries the managers' current addresses, which
+//! are saved in the context for later processes.
 //!
 //! *Guarantees.* A request is retried on another manager only if it certainly had no effect. A write whose outcome is
 //! unknown is reported as such. A field is never sent to an older manager that would ignore it.
@@ -60,7 +61,7 @@ pub struct Client {
     tls: TlsClient,
     context: Context,
     /// Path of the context's file, if the client may update it automatically.
-    file: Option<PathBuf>,
+    context_file: Option<PathBuf>,
     clock: Clock,
     /// Addresses of the managers. The list is append-only, so that indexes stay valid.
     managers: Vec<String>,
@@ -72,7 +73,7 @@ pub struct Client {
     /// Indexes of the managers that accepted a connection but could not serve a request.
     failed_managers: Vec<usize>,
     /// Whether the certificate was already checked for renewal.
-    checked_expiry: bool,
+    renewal_checked: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,7 +89,7 @@ impl Client {
     pub fn open(selection: &Selection, timeout: Duration) -> Result<Self, Error> {
         let file = selection.path()?;
         let client = Self::new(&contexts::load(&file)?, timeout)?;
-        Ok(Self { file: contexts::is_kept_here(&file).then_some(file), ..client })
+        Ok(Self { context_file: contexts::is_kept_here(&file).then_some(file), ..client })
     }
 
     /// Like [`Self::open`], but for a context in memory. No file is read or written.
@@ -96,16 +97,16 @@ impl Client {
         let identity = context.identity().map_err(|error| Error::caused(&error))?;
         let identity = TlsIdentity::new(identity).map_err(|error| Error::caused(&error))?;
         Ok(Self {
-            tls: TlsClient::manager(&identity),
+            tls: TlsClient::for_any_manager(&identity),
             context: context.clone(),
-            file: None,
+            context_file: None,
             clock: Clock::default(),
             managers: context.contacts(),
             timeout,
             current: None,
             manager_version: None,
             failed_managers: Vec::new(),
-            checked_expiry: false,
+            renewal_checked: false,
         })
     }
 
@@ -127,21 +128,21 @@ impl Client {
 
     /// Updates the clock, the manager's version and the managers' addresses from the headers of a response.
     fn update_from_headers(&mut self, headers: &MetadataMap) {
-        time::from_headers(headers).into_iter().for_each(|now_ms| self.clock.set(now_ms));
+        time::from_headers(headers).into_iter().for_each(|now_ms| self.clock.sync_to(now_ms));
         self.manager_version = Some(version::from_headers(headers));
         let header = headers.get(contacts::HEADER).and_then(|header| header.to_str().ok());
         let addresses = contacts::decode(header.unwrap_or_default());
         if !self.context.learn(&addresses) {
             return;
         }
-        if let Some(file) = &self.file {
-            contexts::save_managers(file, &addresses);
+        if let Some(file) = &self.context_file {
+            contexts::save_manager_addresses(file, &addresses);
         }
         let new = addresses.into_iter().filter(|address| !self.managers.contains(address));
         self.managers.extend(new.collect::<Vec<_>>());
     }
 
-    async fn control(&mut self) -> Result<Control, Error> {
+    async fn control_client(&mut self) -> Result<Control, Error> {
         if let Some((_, control)) = &self.current {
             return Ok(control.clone());
         }
@@ -175,7 +176,7 @@ impl Client {
                 *self.manager_version.insert(version::from_headers(response.metadata()))
             }
         };
-        version::check(requirement, manager).map_err(Status::from)
+        version::check_supported(requirement, manager).map_err(Status::from)
     }
 
     /// Sends a request with retries. `send` must produce a response of type `A`.
@@ -202,7 +203,7 @@ impl Client {
         let mut backoff = BUSY_INITIAL_BACKOFF;
         let mut attempts = 0;
         while attempts < self.managers.len().max(1) {
-            let control = match self.control().await {
+            let control = match self.control_client().await {
                 Ok(control) => control,
                 // An error that a manager returned is more useful than the failure to reach the remaining managers.
                 Err(error) => return Err(last_error.unwrap_or(error)),
@@ -291,8 +292,8 @@ impl Client {
             return Err(original);
         }
         self.leave_manager();
-        // A manager may accept the user until it has applied the revocation. The first, linearizable read makes it
-        // catch up, so the second is rejected.
+        // A lagging manager still accepts the user until it has applied the revocation. The first read is linearizable,
+        // so it forces the manager to catch up. The manager then rejects the second read.
         let probe = async {
             self.get_cluster(pb::GetClusterRequest::default()).await?;
             self.get_cluster(pb::GetClusterRequest::default()).await
@@ -327,7 +328,7 @@ impl Client {
         &mut self,
         chunks: mpsc::Receiver<pb::LoadImagesRequest>,
     ) -> Result<Streaming<pb::LoadImagesResponse>, Error> {
-        let mut control = self.control().await?;
+        let mut control = self.control_client().await?;
         let responses = control.load_images(ReceiverStream::new(chunks)).await;
         let responses = responses.map_err(|status| self.convert_status(CallKind::Write, &status));
         self.or_refusal(responses.map(Response::into_inner)).await

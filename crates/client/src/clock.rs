@@ -1,5 +1,5 @@
-//! The cluster's time, from which ages are computed. Managers send it with each response, because the local clock may
-//! be skewed.
+//! The cluster's time, from which the ages of objects are computed. The client's own clock may be skewed, so managers
+//! send their time with each response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -12,18 +12,18 @@ pub struct Clock {
 }
 
 impl Clock {
-    pub(crate) fn set(&self, now_ms: u64) {
-        let offset = i128::from(now_ms) - i128::from(local_ms());
+    pub(crate) fn sync_to(&self, now_ms: u64) {
+        let offset = i128::from(now_ms) - i128::from(local_now_ms());
         self.offset_ms.store(i64::try_from(offset).unwrap_or_default(), Ordering::Relaxed);
     }
 
     /// Returns the time in milliseconds since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
-        local_ms().saturating_add_signed(self.offset_ms.load(Ordering::Relaxed))
+        local_now_ms().saturating_add_signed(self.offset_ms.load(Ordering::Relaxed))
     }
 }
 
-fn local_ms() -> u64 {
+fn local_now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

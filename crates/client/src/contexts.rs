@@ -45,7 +45,7 @@ impl Store {
     }
 
     #[cfg(test)]
-    pub(crate) fn at(dir: &Path) -> Self {
+    pub(crate) fn in_dir(dir: &Path) -> Self {
         Self { dir: dir.to_owned() }
     }
 
@@ -88,7 +88,7 @@ impl Store {
 
     /// Makes a stored context the default.
     pub fn set_current(&self, name: &str) -> Result<(), Error> {
-        self.require(name)?;
+        self.ensure_exists(name)?;
         let (path, partial) = (self.dir.join("current"), self.dir.join("current.partial"));
         fs::write(&partial, format!("{name}\n"))
             .and_then(|()| fs::rename(&partial, &path))
@@ -97,7 +97,7 @@ impl Store {
 
     /// Reads a stored context.
     pub fn load(&self, name: &str) -> Result<Context, Error> {
-        self.require(name)?;
+        self.ensure_exists(name)?;
         load(&self.path(name))
     }
 
@@ -123,7 +123,7 @@ impl Store {
 
     /// Deletes a stored context.
     pub fn remove(&self, name: &str) -> Result<(), Error> {
-        self.require(name)?;
+        self.ensure_exists(name)?;
         let path = self.path(name);
         fs::remove_file(&path).map_err(|error| io_error("removing", &path, &error))?;
         let current = self.dir.join("current");
@@ -144,7 +144,7 @@ impl Store {
         path.parent() == Some(&self.dir.join("contexts"))
     }
 
-    fn require(&self, name: &str) -> Result<(), Error> {
+    fn ensure_exists(&self, name: &str) -> Result<(), Error> {
         let names = self.names()?;
         if names.iter().any(|other| other == name) {
             return Ok(());
@@ -210,7 +210,7 @@ impl Selection {
             return Ok(Some(path.clone()));
         }
         let stored_path =
-            |store: Store, name: &str| store.require(name).map(|()| Some(store.path(name)));
+            |store: Store, name: &str| store.ensure_exists(name).map(|()| Some(store.path(name)));
         if let Some(name) = &self.name {
             return stored_path(Store::of_user()?, name);
         }
@@ -252,7 +252,7 @@ pub fn is_kept_here(path: &Path) -> bool {
 
 /// Saves the managers' addresses from a response. Write errors are ignored: the context still works, and the next
 /// client receives the same addresses.
-pub(crate) fn save_managers(path: &Path, addresses: &[String]) {
+pub(crate) fn save_manager_addresses(path: &Path, addresses: &[String]) {
     let _lock = lock(path);
     if let Ok(mut context) = Context::load(path)
         && context.learn(addresses)
@@ -272,7 +272,8 @@ pub(crate) fn save_renewed(path: &Path, old: &Context, fresh: Context) {
     }
 }
 
-/// Locks the parent directory, because a write replaces the file itself.
+/// Locks the parent directory of a context file. A write replaces the file by renaming, so a lock on the file itself
+/// would not exclude later writers.
 fn lock(path: &Path) -> Option<fs::File> {
     let dir = fs::File::open(path.parent()?).ok()?;
     rustix::fs::flock(&dir, FlockOperation::LockExclusive).ok()?;
@@ -291,7 +292,7 @@ mod tests {
     #[test]
     fn store_saves_selects_and_removes_contexts() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::at(dir.path());
+        let store = Store::in_dir(dir.path());
         assert_eq!(store.current().unwrap(), None);
         assert!(store.load("a").unwrap_err().hint.unwrap().contains("import"));
 
@@ -317,7 +318,7 @@ mod tests {
     #[test]
     fn overwriting_context_of_other_cluster_requires_replace() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::at(dir.path());
+        let store = Store::in_dir(dir.path());
         let address = || vec!["127.0.0.1:1".to_owned()];
         store.save(&context(&ca("c1"), "a", address()), false).unwrap();
         let other = context(&ca("c2"), "a", address());
@@ -351,7 +352,7 @@ mod tests {
     #[test]
     fn renewal_replaces_only_the_original_certificate() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::at(dir.path());
+        let store = Store::in_dir(dir.path());
         let authority = ca("c1");
         let new_context = |managers: &[&str]| {
             context(&authority, "a", managers.iter().map(|address| (*address).to_owned()).collect())

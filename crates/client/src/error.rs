@@ -3,7 +3,7 @@
 use std::fmt;
 
 use cluster_wire::Code;
-use cluster_wire::error::{code_of, hint_of, missing_rpc};
+use cluster_wire::error::{code_of, hint_of, unimplemented_rpc_name};
 use tonic::Status;
 
 /// The kind of an error, which determines the exit code of `clusterctl`. The codes are stable, so scripts can rely on
@@ -102,7 +102,7 @@ impl Error {
         self
     }
 
-    /// Converts a library's error, including its chain of causes.
+    /// Converts any other error to an error of kind [`Exit::Refused`], and keeps its chain of causes.
     pub fn caused(error: &(dyn std::error::Error + 'static)) -> Self {
         let mut report = Self::refused(error.to_string());
         let sources = std::iter::successors(error.source(), |error| error.source());
@@ -125,7 +125,7 @@ impl Error {
             (None, tonic::Code::DeadlineExceeded) => Exit::TimedOut,
             (None, _) => Exit::Refused,
         };
-        let message = match (status.message(), missing_rpc(status)) {
+        let message = match (status.message(), unimplemented_rpc_name(status)) {
             (_, Some(rpc)) => {
                 format!("the managers are of an earlier release, which cannot do this ({rpc})")
             }

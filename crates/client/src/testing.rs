@@ -10,7 +10,7 @@ pub fn ca(cluster_id: &str) -> ClusterCa {
     ClusterCa::create(cluster_id, now_unix()).unwrap()
 }
 
-/// Issues a certificate that is valid for an hour.
+/// Issues the identity (key and certificate) of a node or user of the cluster. It is valid for an hour.
 pub fn member(ca: &ClusterCa, role: Role, node_id: &str) -> Identity {
     let subject = Subject { role, node_id: node_id.into(), cluster_id: ca.cluster_id().into() };
     ca.issue(&subject, now_unix(), Duration::from_secs(3600)).unwrap()

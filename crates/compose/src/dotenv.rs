@@ -10,7 +10,7 @@ pub type EnvPair = (String, Option<String>);
 pub struct EnvFile {
     pub pairs: Vec<EnvPair>,
     /// Variables that values refer to but that are not set, each with its line number.
-    pub unset: Vec<(usize, String)>,
+    pub unset_variables: Vec<(usize, String)>,
 }
 
 /// Parses an env file, or returns the number of the first invalid line with an error message. As in Compose, `lookup`
@@ -59,7 +59,7 @@ pub fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<EnvFile, (usize, 
         pairs.push((key.to_owned(), Some(value)));
         rest = remaining;
     }
-    Ok(EnvFile { pairs, unset })
+    Ok(EnvFile { pairs, unset_variables: unset })
 }
 
 /// Escapes dollar signs that do not start a variable, as in passwords and regular expressions, so that they stay
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn lone_dollar_sign_stays_literal() {
-        let unset = parse("A=1\nB=pa$word\n", &|_| None).unwrap().unset;
+        let unset = parse("A=1\nB=pa$word\n", &|_| None).unwrap().unset_variables;
         assert_eq!(unset, [(2, "word".to_owned())]);
         let text = "A=^https?://(localhost)(:[0-9]+)?$\nB=pa$5word\nC=\"$ $$ $A\"\n";
         let pairs = parse(text, &|name| (name == "A").then(|| "a".to_owned())).unwrap().pairs;

@@ -63,7 +63,8 @@ fn format_scalar(text: &str, is_plain: bool) -> String {
     quote_if_needed(&text.replace('$', "$$"), is_plain)
 }
 
-/// Quotes the text if it would otherwise be parsed as YAML syntax, or as a number or boolean that it is not.
+/// Quotes the text if it would otherwise be parsed as YAML syntax, or if a string would be parsed as a number or
+/// boolean. `is_plain` means that the source had no quotes, so a number or boolean stays unquoted.
 fn quote_if_needed(text: &str, is_plain: bool) -> String {
     let is_safe_start = |c: char| c.is_ascii_alphanumeric() || "/._~".contains(c);
     let is_safe = |c: char| c.is_ascii_alphanumeric() || "/._~-+=@$,:".contains(c);

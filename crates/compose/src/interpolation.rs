@@ -38,8 +38,9 @@ pub fn interpolate(
     Ok(output)
 }
 
-/// Escapes the dollar signs of password hashes in route credentials. Compose would treat parts of such a hash as
-/// variables, even inside a default, and every login would fail. All other values keep their Compose meaning.
+/// Escapes the dollar signs of password hashes in route credentials (`x-routes` and Traefik's authentication labels).
+/// Otherwise parts of a hash such as `$apr1$salt$digest` would be interpolated as variables, even inside
+/// `${X:-default}`, and every login would fail. All other values are interpolated as in Compose.
 pub fn escape_password_hashes<'a>(key: &str, text: &'a str) -> Cow<'a, str> {
     let label = if key == "labels" { text.split('=').next().unwrap_or_default() } else { key };
     let label = label.to_ascii_lowercase();

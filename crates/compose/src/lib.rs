@@ -25,5 +25,5 @@ pub use dotenv::parse as read_env_file;
 pub use emit::emit;
 pub use load::{ComposeSource, LoadContext, LoadedProject, UnsetVariable, load};
 pub use node::{ComposeError, SourceLocation, YamlMap, YamlNode, YamlValue};
-pub use prune::keep_services;
+pub use prune::retain_enabled_services;
 pub use scalar::{ResolvedScalar, resolve_scalar};

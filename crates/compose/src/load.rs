@@ -19,7 +19,7 @@ pub struct ComposeSource {
 
 /// The loader's access to environment variables and to other files.
 pub struct LoadContext<'a> {
-    pub variables: &'a dyn Fn(&str) -> Option<String>,
+    pub lookup_variable: &'a dyn Fn(&str) -> Option<String>,
     /// Reads a file by its path relative to the project directory, or returns an error message.
     pub read_file: &'a dyn Fn(&str) -> Result<String, String>,
 }
@@ -49,7 +49,7 @@ impl UnsetVariable {
 #[derive(Debug)]
 pub struct LoadedProject {
     pub root: YamlNode,
-    pub unset: Vec<UnsetVariable>,
+    pub unset_variables: Vec<UnsetVariable>,
 }
 
 /// Loads and merges the files. Later files override earlier ones.
@@ -57,11 +57,11 @@ pub fn load(
     sources: &[ComposeSource],
     context: &LoadContext<'_>,
 ) -> Result<LoadedProject, ComposeError> {
-    let mut loader = ProjectLoader { read_file: context.read_file, unset: Vec::new() };
+    let mut loader = ProjectLoader { read_file: context.read_file, unset_variables: Vec::new() };
     let mut root: Option<YamlNode> = None;
     for source in sources {
         let file = FileInfo { name: source.name.as_str().into(), dir: String::new(), depth: 0 };
-        let overlay = loader.load_file(&source.text, &file, context.variables)?;
+        let overlay = loader.load_file(&source.text, &file, context.lookup_variable)?;
         match &mut root {
             Some(root) => merge(root, overlay),
             None => root = Some(overlay),
@@ -74,12 +74,12 @@ pub fn load(
     if let Some(root) = root.map_mut() {
         dedup_lists(root);
     }
-    Ok(LoadedProject { root, unset: loader.unset })
+    Ok(LoadedProject { root, unset_variables: loader.unset_variables })
 }
 
 struct ProjectLoader<'a> {
     read_file: &'a dyn Fn(&str) -> Result<String, String>,
-    unset: Vec<UnsetVariable>,
+    unset_variables: Vec<UnsetVariable>,
 }
 
 /// The name, base directory and nesting depth of a file that is being loaded.
@@ -162,10 +162,10 @@ impl ProjectLoader<'_> {
                 // An interpolated value is always a string.
                 node.value = YamlValue::Quoted(result);
                 for name in unset {
-                    if self.unset.iter().all(|seen| seen.name != name) {
+                    if self.unset_variables.iter().all(|seen| seen.name != name) {
                         let (location, escape_hint) =
                             (location.clone(), UnsetVariable::COMPOSE_FILE_HINT);
-                        self.unset.push(UnsetVariable { name, location, escape_hint });
+                        self.unset_variables.push(UnsetVariable { name, location, escape_hint });
                     }
                 }
                 Ok(())
@@ -180,7 +180,11 @@ impl ProjectLoader<'_> {
         }
     }
 
-    fn read_nested(&self, node: &YamlNode, file: &FileInfo) -> Result<String, ComposeError> {
+    fn read_referenced_file(
+        &self,
+        node: &YamlNode,
+        file: &FileInfo,
+    ) -> Result<String, ComposeError> {
         if file.depth > MAX_DEPTH {
             return Err(node.error("files include or extend each other in a circle"));
         }
@@ -242,9 +246,10 @@ impl ProjectLoader<'_> {
                 self.extend_service(base_name, base, services, file, lookup, depth + 1)?
             }
             Some(path) => {
-                // Resolve only the base service, because files may extend each other's services.
+                // Resolve only the base service, not the whole file. Two files may extend each other's services, and
+                // loading each in full would recurse endlessly.
                 let file = file.resolve(path);
-                let text = self.read_nested(&extends, &file)?;
+                let text = self.read_referenced_file(&extends, &file)?;
                 let other = self.parse_file(&text, &file, lookup)?;
                 let services = other.map().and_then(|root| root.get("services")?.map());
                 match services.and_then(|services| Some((services, services.get(base_name)?))) {
@@ -310,7 +315,7 @@ impl ProjectLoader<'_> {
                         || file_vars.iter().rev().find(|(key, _)| key == name)?.1.clone();
                     lookup(name).or_else(from_file)
                 };
-                let text = self.read_nested(node, &other)?;
+                let text = self.read_referenced_file(node, &other)?;
                 let overlay = self.load_file(&text, &other, &combined)?;
                 match &mut included {
                     Some(included) => merge(included, overlay),

@@ -6,15 +6,15 @@ use crate::node::{ComposeError, YamlMap, YamlNode, YamlValue};
 /// Expands the short syntax in a whole file.
 pub fn expand_file(root: &mut YamlMap) -> Result<(), ComposeError> {
     if let Some(services) = root.get_mut("services") {
-        let mut empty_before: Option<String> = None;
+        let mut previous_empty_service: Option<String> = None;
         for (name, node) in entries(services)? {
             let empty = node.is_null().then(|| name.to_owned());
             match &mut node.value {
                 YamlValue::YamlMap(map) => expand_service(map)?,
                 // An empty service leaves its definition in another file unchanged.
                 YamlValue::Null => {}
-                _ if empty_before.is_some() => {
-                    let service = empty_before.unwrap_or_default();
+                _ if previous_empty_service.is_some() => {
+                    let service = previous_empty_service.unwrap_or_default();
                     let message = format!(
                         "services.{name}: stands where names of services do; indent `{name}` below `{service}`"
                     );
@@ -26,7 +26,7 @@ pub fn expand_file(root: &mut YamlMap) -> Result<(), ComposeError> {
                     )));
                 }
             }
-            empty_before = empty;
+            previous_empty_service = empty;
         }
     }
     for kind in ["networks", "volumes", "secrets", "configs"] {
@@ -37,9 +37,9 @@ pub fn expand_file(root: &mut YamlMap) -> Result<(), ComposeError> {
                 expand_pairs(labels)?;
             }
             // Version 2 of the Compose format uses `external: {name: …}`.
-            let old_name =
+            let legacy_name =
                 object.get("external").and_then(YamlNode::map).map(|old| old.get("name").cloned());
-            if let (Some(name), Some(external)) = (old_name, object.get("external").cloned()) {
+            if let (Some(name), Some(external)) = (legacy_name, object.get("external").cloned()) {
                 object.insert("external", external.with_value(YamlValue::Plain("true".to_owned())));
                 if let Some(name) = name {
                     object.insert("name", name);
@@ -189,7 +189,7 @@ fn expand_items(
 
 /// Expands `SOURCE:TARGET:OPTIONS`.
 fn expand_volume(text: &str, node: &YamlNode) -> Result<YamlValue, ComposeError> {
-    // A volume name may be a single letter, so `c:/data` is not a Windows path.
+    // The text `c:/data` mounts the volume `c`, so a drive letter with `/` is recognized only if a target follows.
     let is_windows = match text.as_bytes().get(1..3) {
         Some(b":\\") => true,
         Some(b":/") => text[2..].contains(":/"),

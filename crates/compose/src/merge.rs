@@ -1,6 +1,7 @@
 //! Merges an override file into the files before it.
 //!
-//! The merge rule depends on a key's full path, never on its name alone, because a service may be called `command`.
+//! The merge rule depends on a key's full path, never on its name alone. For example, a service that is named `command`
+//! must not be merged like the `command` key of a service.
 
 use crate::node::{MergeMode, YamlMap, YamlNode, YamlValue};
 

@@ -26,7 +26,8 @@ impl fmt::Display for SourceLocation {
 pub struct ComposeError {
     pub location: SourceLocation,
     pub message: String,
-    /// The key of the service, if the error is a reference to a service that the file does not deploy.
+    /// If the error is a reference to a service that the file does not deploy: the key of that service under
+    /// `services`.
     pub absent_service: Option<String>,
 }
 

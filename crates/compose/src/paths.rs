@@ -3,8 +3,8 @@
 
 use crate::node::{YamlMap, YamlNode, YamlValue};
 
-/// Rewrites the paths of a file in `dir` to be relative to the project directory. Relative paths still begin with a
-/// dot.
+/// Rewrites the paths of a file in `dir` to be relative to the project directory. The rewritten relative paths begin
+/// with `./` or `../`.
 pub fn rebase(root: &mut YamlMap, dir: &str) {
     if dir.is_empty() {
         return;

@@ -7,7 +7,7 @@ use crate::node::{YamlMap, YamlNode};
 const OBJECT_SECTIONS: [&str; 4] = ["networks", "volumes", "secrets", "configs"];
 
 /// Keeps only the enabled services and the objects that they use, as `docker compose config` does with profiles.
-pub fn keep_services(root: &mut YamlNode, is_enabled: impl Fn(&str) -> bool) {
+pub fn retain_enabled_services(root: &mut YamlNode, is_enabled: impl Fn(&str) -> bool) {
     let Some(root) = root.map_mut() else { return };
     let Some(services) = root.get_mut("services").and_then(YamlNode::map_mut) else { return };
     services.retain(|key, _| is_enabled(key));
@@ -71,9 +71,10 @@ configs: {rules: {file: r}}
 x-own: 1
 ";
         let sources = [ComposeSource { name: "compose.yaml".into(), text: text.into() }];
-        let context = LoadContext { variables: &|_| None, read_file: &|_| Err("none".into()) };
+        let context =
+            LoadContext { lookup_variable: &|_| None, read_file: &|_| Err("none".into()) };
         let mut root = load(&sources, &context).unwrap().root;
-        keep_services(&mut root, |key| key != "debug");
+        retain_enabled_services(&mut root, |key| key != "debug");
         let output = emit(&root);
         for removed in ["debug", "front", "dumps", "other", "configs", "rules"] {
             assert!(!output.contains(removed), "{removed}: {output}");

@@ -41,7 +41,7 @@ pub use cluster_values::stack::{EXPOSE_LABEL, STACK_LABEL};
 pub use self::deployed::COMPOSE_RULES_LABEL;
 use self::field::{YamlField, unknown_key};
 use self::objects::StackObjects;
-pub use self::order::{DEPENDS_ON_LABEL, stop_groups};
+pub use self::order::{DEPENDS_ON_LABEL, group_by_stop_order};
 pub use self::routes::{
     WebPortUsage, is_web_port, routes_conflict, validation_error as routing_problem,
 };
@@ -58,21 +58,22 @@ const PRIVILEGED_CONSTRAINT: &str = "engine.labels.privileged exists";
 #[derive(Debug)]
 pub struct Stack {
     pub name: String,
-    /// The services, in dependency order. The code calls a service of the stack a `member`.
+    /// The services, in dependency order. In this crate, a variable named `member` is one of these services, as opposed
+    /// to a service that is already deployed.
     pub services: Vec<StackService>,
     pub networks: Vec<CreateNetworkRequest>,
     pub files: Vec<StoredFile>,
     pub externals: Vec<ExternalObject>,
     /// The data protection settings from `driver_opts`, by volume name. For new volumes, the mounts carry the same
     /// settings.
-    pub protection: BTreeMap<String, ProtectionChange>,
+    pub volume_protection: BTreeMap<String, ProtectionChange>,
     /// The names of services whose profiles are not active.
     pub disabled_services: Vec<String>,
     /// The keys of the file's Traefik services that are replaced by routes.
     pub replaced_proxies: Vec<String>,
     pub notices: Vec<StackNotice>,
     /// Errors for prerequisites that are missing on this host, such as a file.
-    pub missing: Vec<ComposeError>,
+    pub missing_prerequisites: Vec<ComposeError>,
 }
 
 impl Stack {
@@ -114,7 +115,7 @@ pub struct StackService {
     /// The build settings, if the image must be built first.
     pub build: Option<BuildConfig>,
     /// The policy from `pull_policy`. If `None`, the command line decides.
-    pub resolve: Option<ResolvePolicy>,
+    pub resolve_policy: Option<ResolvePolicy>,
 }
 
 /// The policy for resolving an image tag to a digest.
@@ -132,9 +133,9 @@ pub struct BuildConfig {
     pub context: String,
     pub dockerfile: Option<String>,
     /// The contents of an inline Dockerfile.
-    pub inline: Option<String>,
+    pub inline_dockerfile: Option<String>,
     /// Additional build contexts, as `NAME=PATH`.
-    pub contexts: Vec<String>,
+    pub additional_contexts: Vec<String>,
     pub target: Option<String>,
     /// Build arguments, as `KEY=VALUE`.
     pub args: Vec<String>,
@@ -190,7 +191,7 @@ pub struct StoredFile {
     pub kind: FileKind,
     pub name: String,
     pub content: Vec<u8>,
-    pub template: bool,
+    pub is_template: bool,
     pub location: SourceLocation,
 }
 
@@ -215,16 +216,16 @@ pub struct StackContext<'a> {
     pub name: &'a str,
     /// The base directory for relative paths.
     pub dir: &'a Path,
-    pub variables: &'a dyn Fn(&str) -> Option<String>,
+    pub lookup_variable: &'a dyn Fn(&str) -> Option<String>,
     pub profiles: &'a [String],
     /// Whether images with a `build` key will be built.
-    pub builds: bool,
+    pub builds_images: bool,
     /// The cluster's volumes. Empty if the cluster was not queried.
-    pub volumes: &'a BTreeSet<String>,
+    pub existing_volumes: &'a BTreeSet<String>,
     /// The cluster's services, which must be sorted by name. Empty if the cluster was not queried.
-    pub services: &'a [pb::Service],
+    pub deployed_services: &'a [pb::Service],
     /// Whether the stack's services that are no longer in the file will be removed.
-    pub prunes: bool,
+    pub prunes_services: bool,
     /// False if a manager is known to run a release without writable secrets.
     pub allows_writable_secrets: bool,
 }
@@ -232,11 +233,11 @@ pub struct StackContext<'a> {
 /// Returns the objects that the tree describes.
 pub fn read(root: &YamlNode, context: &StackContext<'_>) -> Result<Stack, ComposeError> {
     let top_level = YamlField::root(root);
-    let mut stack = read_excluding(root, context, &[])?;
+    let mut stack = read_without_services(root, context, &[])?;
     let mut translation = traefik::translate(&top_level, &stack, context);
     // Convert again without Traefik, so that the objects that only Traefik uses are omitted too.
-    if !translation.replaced.is_empty() {
-        match read_excluding(root, context, &translation.replaced) {
+    if !translation.replaced_proxies.is_empty() {
+        match read_without_services(root, context, &translation.replaced_proxies) {
             Ok(reduced) => stack = reduced,
             Err(ComposeError { location, .. }) => {
                 let message =
@@ -261,20 +262,22 @@ pub fn read(root: &YamlNode, context: &StackContext<'_>) -> Result<Stack, Compos
     Ok(stack)
 }
 
-/// Returns the volume names for the existing local directories that services write to. With these names in
-/// [`StackContext::volumes`], the file is converted as it will be after the directories are imported, regardless of
-/// their size.
+/// Returns the names of the volumes that would hold the existing local directories that services write to.
+///
+/// Callers add these names to the existing volumes of the context if the directories will be imported, or if the
+/// cluster was not queried yet. [`read`] then treats the directories as already imported, and does not reject them as
+/// too large to upload.
 pub fn writable_dir_volumes(root: &YamlNode, context: &StackContext<'_>) -> BTreeSet<String> {
     let top_level = YamlField::root(root);
     let objects = StackObjects::new(&top_level, context);
     top_level
         .get("services")
-        .map(|services| data_dirs::writable_volumes(&services, &objects))
+        .map(|services| data_dirs::writable_dir_volume_names(&services, &objects))
         .unwrap_or_default()
 }
 
 /// Converts the tree without the services in `replaced`, and drops the dependencies on them.
-fn read_excluding(
+fn read_without_services(
     root: &YamlNode,
     context: &StackContext<'_>,
     replaced: &[String],
@@ -324,10 +327,14 @@ fn read_excluding(
     relations::resolve_references(&services, &selected, &mut members)?;
     notices.extend(mounts::shared_bind_notices(&selected));
     jobs::apply_exit_policies(&selected, &mut members, &mut notices);
-    notices.extend(shared_volumes::configure_sharing(&selected, &mut members, context.volumes));
+    notices.extend(shared_volumes::configure_sharing(
+        &selected,
+        &mut members,
+        context.existing_volumes,
+    ));
     for member in &mut members {
-        let mounts_socket = objects.socket_users.contains(&member.key);
-        deployed::add_rules_label(member, context.services, mounts_socket);
+        let mounts_socket = objects.docker_socket_users.contains(&member.key);
+        deployed::add_rules_label(member, context.deployed_services, mounts_socket);
         if let Some(service) = services.get(&member.key) {
             expose::add_label(&service, member);
         }
@@ -335,10 +342,10 @@ fn read_excluding(
     let missing = objects.take_missing();
     let selected: BTreeSet<&str> = selected.iter().map(|(key, _)| *key).collect();
     let is_disabled = |key: &&str| !is_replaced(key) && !selected.contains(key);
-    let keys = services.services()?.into_iter().map(|(key, _)| key);
+    let keys = services.service_entries()?.into_iter().map(|(key, _)| key);
     let disabled_services = keys.filter(is_disabled).map(|key| objects.scoped_name(key)).collect();
-    let protection = std::mem::take(&mut objects.protection);
-    let (networks, mut files, externals) = objects.into_used(&mut notices)?;
+    let protection = std::mem::take(&mut objects.volume_protection);
+    let (networks, mut files, externals) = objects.into_used_objects(&mut notices)?;
     templates::resolve_references(&mut files, &members)?;
     let mut services = order::sort_by_dependency(members)?;
     order::label_dependencies(&mut services);
@@ -348,11 +355,11 @@ fn read_excluding(
         networks,
         files,
         externals,
-        protection,
+        volume_protection: protection,
         disabled_services,
         replaced_proxies: replaced.to_vec(),
         notices,
-        missing,
+        missing_prerequisites: missing,
     })
 }
 
@@ -363,9 +370,9 @@ fn select_by_profile<'a>(
     notices: &mut Vec<StackNotice>,
 ) -> Result<Vec<(&'a str, YamlField<'a>)>, ComposeError> {
     let (mut selected, mut disabled, mut inactive) = (Vec::new(), Vec::new(), Vec::new());
-    for (key, field) in services.services()? {
+    for (key, field) in services.service_entries()? {
         let service_profiles = match field.get("profiles") {
-            Some(service_profiles) => service_profiles.texts()?,
+            Some(service_profiles) => service_profiles.string_items()?,
             None => Vec::new(),
         };
         let is_active =

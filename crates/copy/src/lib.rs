@@ -1,8 +1,8 @@
 //! Copies files into and out of containers as tar streams. Both ends use this code, so both preserve the same
 //! attributes: modes, timestamps, symlinks and hard links.
 //!
-//! The caller determines the root against which paths are resolved: the shim calls this crate inside a container's
-//! root, and `clusterctl` calls it outside any container.
+//! Paths are resolved against the root directory of the calling process: the shim calls this crate from inside a
+//! container's root, and `clusterctl` calls it on the user's host.
 
 mod pack;
 #[cfg(test)]

@@ -10,12 +10,18 @@ use tar::{Builder, EntryType, Header};
 
 use crate::{CopyError, error_context};
 
-/// Packs `path` under the archive name `name`; the name `.` packs only the contents of a directory. With `follow`, a
-/// symlink at `path` itself is followed; symlinks inside a directory never are. Returns the number of skipped special
-/// files, such as devices and sockets.
-pub fn pack(path: &Path, name: &Path, follow: bool, out: impl Write) -> Result<u64, CopyError> {
-    let mut packer = TarPacker { out: Builder::new(out), hard_links: HashMap::new(), skipped: 0 };
-    let stat_result = if follow { fs::metadata(path) } else { fs::symlink_metadata(path) };
+/// Packs `path` under the archive name `name`; the name `.` packs only the contents of a directory. With
+/// `follow_symlink`, a symlink at `path` itself is followed; symlinks inside a directory never are. Returns the number
+/// of skipped special files, such as devices and sockets.
+pub fn pack(
+    path: &Path,
+    name: &Path,
+    follow_symlink: bool,
+    out: impl Write,
+) -> Result<u64, CopyError> {
+    let mut packer =
+        TarPacker { builder: Builder::new(out), hard_links: HashMap::new(), skipped: 0 };
+    let stat_result = if follow_symlink { fs::metadata(path) } else { fs::symlink_metadata(path) };
     // Use an explicit stack, because recursion could overflow on deeply nested directories.
     let mut pending = vec![(path.to_owned(), name.to_owned(), stat_result)];
     while let Some((path, name, stat_result)) = pending.pop() {
@@ -29,13 +35,13 @@ pub fn pack(path: &Path, name: &Path, follow: bool, out: impl Write) -> Result<u
             }
         }
     }
-    let finished = packer.out.into_inner().and_then(|mut out| out.flush());
+    let finished = packer.builder.into_inner().and_then(|mut out| out.flush());
     finished.map_err(error_context("packing", path))?;
     Ok(packer.skipped)
 }
 
 struct TarPacker<W: Write> {
-    out: Builder<W>,
+    builder: Builder<W>,
     /// The first archive name of each file with several hard links, by device and inode number.
     hard_links: HashMap<(u64, u64), PathBuf>,
     skipped: u64,
@@ -47,11 +53,11 @@ impl<W: Write> TarPacker<W> {
         header.set_metadata(metadata);
         if metadata.is_dir() {
             header.set_size(0);
-            return self.out.append_data(&mut header, name, io::empty());
+            return self.builder.append_data(&mut header, name, io::empty());
         }
         if metadata.is_symlink() {
             header.set_size(0);
-            return self.out.append_link(&mut header, name, fs::read_link(path)?);
+            return self.builder.append_link(&mut header, name, fs::read_link(path)?);
         }
         if !metadata.is_file() {
             self.skipped += 1;
@@ -62,7 +68,7 @@ impl<W: Write> TarPacker<W> {
             if let Some(first) = self.hard_links.get(&inode) {
                 header.set_entry_type(EntryType::Link);
                 header.set_size(0);
-                return self.out.append_link(&mut header, name, first);
+                return self.builder.append_link(&mut header, name, first);
             }
             self.hard_links.insert(inode, name.to_owned());
         }
@@ -72,6 +78,6 @@ impl<W: Write> TarPacker<W> {
         let size = metadata.len();
         // If the file grows or shrinks while it is read, truncate or pad it to the size in the header.
         let content = file.take(size).chain(io::repeat(0)).take(size);
-        self.out.append_data(&mut header, name, content)
+        self.builder.append_data(&mut header, name, content)
     }
 }

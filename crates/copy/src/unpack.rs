@@ -137,7 +137,8 @@ impl TempFile {
 
 impl Drop for TempFile {
     fn drop(&mut self) {
-        // After a successful rename the file is already gone, unless the destination was a hard link to the same inode.
+        // A successful rename has normally removed the temporary name already. The name remains if the destination was
+        // a hard link to the same inode, because rename(2) then does nothing.
         let _ = fs::remove_file(&self.0);
     }
 }

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory as _, Parser};
-use cluster_input::quote::shortened;
+use cluster_input::quote::truncate_with_ellipsis;
 
 use crate::commands::Command;
 use crate::docker_hints;
@@ -32,7 +32,8 @@ pub struct Cli {
 }
 
 impl Cli {
-    /// Parses a command line. If that fails, translates Docker's commands and flags to ours and tries again.
+    /// Parses a command line. If that fails, translates Docker's commands and flags to their clusterctl equivalents and
+    /// parses it again.
     pub fn parse_args(
         args: impl IntoIterator<Item = impl Into<OsString> + Clone>,
     ) -> Result<Self, clap::Error> {
@@ -65,7 +66,7 @@ fn simplify_error(mut error: clap::Error) -> clap::Error {
         if let Some(ContextValue::String(text)) = error.get(kind)
             && text.chars().count() > MAX_VALUE_CHARS
         {
-            let text = shortened(text, MAX_VALUE_CHARS);
+            let text = truncate_with_ellipsis(text, MAX_VALUE_CHARS);
             error.insert(kind, ContextValue::String(text));
         }
     }

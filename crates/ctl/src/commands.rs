@@ -136,7 +136,7 @@ pub fn run(command: &Command, invocation: &mut Invocation) -> Result<i32, Error>
         Command::Context(_) | Command::Lab(_) | Command::Doctor(_) | Command::Completions(_)
     );
     if !skips_warning
-        && let Some(warning) = context::expiry::warning(&invocation.global.selection())
+        && let Some(warning) = context::expiry::warning(&invocation.global.context_selection())
     {
         invocation.printer.message(&warning);
     }

@@ -26,13 +26,13 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 enum CompletionKind {
     Service,
     /// An argument of the form `SERVICE=N`.
-    Scale,
+    ServiceScale,
     Node,
     Stack,
     /// The host name of a route.
-    Host,
+    RouteHost,
     /// A part of a volume.
-    Part,
+    VolumePart,
     Context,
 }
 
@@ -55,13 +55,13 @@ fn with_name_completion(command: Command) -> Command {
 fn completion_kind(command_name: &str, arg: &Arg) -> Option<CompletionKind> {
     let value = arg.get_value_names().unwrap_or_default().first().map(|name| name.as_str());
     match (arg.get_id().as_str(), value) {
-        ("targets", Some("SERVICE=N")) => Some(CompletionKind::Scale),
+        ("targets", Some("SERVICE=N")) => Some(CompletionKind::ServiceScale),
         ("service" | "services", _) | (_, Some("SERVICE|TASK" | "SERVICE|TASK|STACK")) => {
             Some(CompletionKind::Service)
         }
         ("node" | "nodes", _) => Some(CompletionKind::Node),
-        ("host", Some("HOST")) if arg.is_positional() => Some(CompletionKind::Host),
-        (_, Some("VOLUME[/PART]")) => Some(CompletionKind::Part),
+        ("host", Some("HOST")) if arg.is_positional() => Some(CompletionKind::RouteHost),
+        (_, Some("VOLUME[/PART]")) => Some(CompletionKind::VolumePart),
         ("stack" | "stacks", _) => Some(CompletionKind::Stack),
         ("context" | "contexts", _) => Some(CompletionKind::Context),
         ("name", _) if arg.is_positional() && ["use", "show"].contains(&command_name) => {
@@ -76,11 +76,11 @@ fn candidates(kind: CompletionKind) -> Vec<CompletionCandidate> {
     let names = match kind {
         CompletionKind::Context => Store::of_user().and_then(|store| store.names()),
         CompletionKind::Service
-        | CompletionKind::Scale
+        | CompletionKind::ServiceScale
         | CompletionKind::Node
         | CompletionKind::Stack
-        | CompletionKind::Host
-        | CompletionKind::Part => block_on(fetch_names(kind)),
+        | CompletionKind::RouteHost
+        | CompletionKind::VolumePart => block_on(fetch_names(kind)),
     };
     names.unwrap_or_default().into_iter().map(CompletionCandidate::new).collect()
 }
@@ -99,12 +99,12 @@ async fn fetch_names(kind: CompletionKind) -> Result<Vec<String>, Error> {
                 let stacks = services.iter().filter_map(stack_of).map(str::to_owned);
                 stacks.collect::<BTreeSet<_>>().into_iter().collect()
             }
-            CompletionKind::Host => {
+            CompletionKind::RouteHost => {
                 let routes = client.all_routes("", true).await?.routes;
                 let hosts = routes.into_iter().filter_map(|status| Some(status.route?.host));
                 hosts.collect::<BTreeSet<_>>().into_iter().collect()
             }
-            CompletionKind::Part => {
+            CompletionKind::VolumePart => {
                 let request = ListVolumesRequest { stale: true, measured: false };
                 let volumes = client.list_volumes(request).await?.volumes;
                 let parts = volumes.iter().flat_map(|volume| {
@@ -115,7 +115,7 @@ async fn fetch_names(kind: CompletionKind) -> Result<Vec<String>, Error> {
             _ => {
                 let services = client.all_services(true).await?;
                 let names = services.into_iter().filter_map(|service| service.spec);
-                let suffix = if kind == CompletionKind::Scale { "=" } else { "" };
+                let suffix = if kind == CompletionKind::ServiceScale { "=" } else { "" };
                 names.map(|spec| spec.name + suffix).collect()
             }
         })
@@ -166,15 +166,15 @@ mod tests {
             ("service ps", CompletionKind::Service),
             ("service update", CompletionKind::Service),
             ("service logs", CompletionKind::Service),
-            ("service scale", CompletionKind::Scale),
+            ("service scale", CompletionKind::ServiceScale),
             ("explain", CompletionKind::Service),
             ("node drain", CompletionKind::Node),
             ("node rm", CompletionKind::Node),
             ("context use", CompletionKind::Context),
             ("context rm", CompletionKind::Context),
             ("stack rm", CompletionKind::Stack),
-            ("volume backup", CompletionKind::Part),
-            ("volume restore", CompletionKind::Part),
+            ("volume backup", CompletionKind::VolumePart),
+            ("volume restore", CompletionKind::VolumePart),
             ("volume restore", CompletionKind::Node),
         ] {
             assert!(found.contains(&(verb.to_owned(), kind)), "{verb}: {found:?}");

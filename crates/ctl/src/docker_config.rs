@@ -21,7 +21,8 @@ const CONFIG_BYTES_MAX: u64 = 4 << 20;
 const NOT_FOUND_MESSAGE: &str = "credentials not found";
 const MESSAGE_CHARS_MAX: usize = 300;
 
-/// Helpers that store the credentials given to `docker login`. Other helpers fetch new credentials on each call.
+/// Credential helpers that store the credentials given to `docker login`. Other helpers fetch new credentials on each
+/// call, so their logins are treated as short-lived.
 const KEYCHAIN_HELPERS: [&str; 5] = ["desktop", "osxkeychain", "pass", "secretservice", "wincred"];
 /// Identifies Azure registries, whose identity tokens expire after 3 hours for all users.
 const AZURE_HOST_PATTERN: &str = ".azurecr.";

@@ -1,8 +1,8 @@
 //! Translations and hints for command lines that are valid in Docker but that clap rejects here.
 //!
-//! *Flow.* Only rejected command lines reach this module, so a Docker command can never shadow one of ours.
+//! *Flow.* Only rejected command lines reach this module, so a Docker command can never shadow a `clusterctl` command.
 //! [`translate`] rewrites the line if it can, and the line is parsed again. Otherwise [`add_hint`] replaces clap's
-//! suggestion, which is based on spelling and may mean the opposite.
+//! suggestion, which is based only on spelling and may do the opposite, such as `--env-rm` for `--env`.
 
 mod host_commands;
 mod table;
@@ -10,7 +10,7 @@ mod table;
 use clap::Command;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use cluster_input::quote::{one_line, shortened};
+use cluster_input::quote::{one_line, truncate_with_ellipsis};
 
 use self::table::{CommandMapping, FlagMapping};
 
@@ -245,7 +245,10 @@ fn flag_hint(path: &[&str], command: &Command, input: &str) -> Option<String> {
     // If a command has no positional arguments, a bare word is usually meant as a name.
     let has_positionals = command.get_positionals().next().is_some();
     if !input.starts_with('-') && !has_positionals && has_flag("name") {
-        return Some(format!("a name is written `--name {}`", shortened(&one_line(input), 60)));
+        return Some(format!(
+            "a name is written `--name {}`",
+            truncate_with_ellipsis(&one_line(input), 60)
+        ));
     }
     let (add, rm) = (format!("{name}-add"), format!("{name}-rm"));
     (has_flag(&add) && has_flag(&rm))
@@ -279,11 +282,11 @@ fn drop_opposite_suggestions(
 
 fn may_be_opposite(input: &str, suggested: &str) -> bool {
     let negates = |word: &str| word.starts_with("--no-");
-    let removes = |word: &str| word.contains("-r") && !word.contains("--r");
+    let is_removal_flag = |word: &str| word.contains("-r") && !word.contains("--r");
     let is_flag = input.starts_with('-');
     let first_char_differs = input.chars().next() != suggested.chars().next();
     negates(input) != negates(suggested)
-        || (suggested.ends_with("-rm") && !removes(input))
+        || (suggested.ends_with("-rm") && !is_removal_flag(input))
         || (!is_flag && first_char_differs)
 }
 

@@ -1,5 +1,5 @@
-//! `--filter KEY=VALUE` for list commands. A row must match any one of the values given for a key, but all label
-//! filters.
+//! `--filter KEY=VALUE` for list commands. If a key is repeated, a row must match at least one of its values. Label
+//! filters are the exception: a row must match all of them.
 
 use std::collections::BTreeMap;
 

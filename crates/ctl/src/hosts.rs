@@ -9,7 +9,7 @@ use cluster_pb::types::v1 as pb;
 use cluster_values::constraint::MANAGER_CONSTRAINT;
 use cluster_wire::states::{HasState, NodeRole};
 
-const ON_WORKERS: &str = "node.role==worker";
+const WORKER_CONSTRAINT: &str = "node.role==worker";
 
 /// The addresses of the workers, split by whether a manager runs on the same host.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ impl WorkerHosts {
         let (nodes, constraint) = if is_manager {
             (&self.with_manager, MANAGER_CONSTRAINT)
         } else {
-            (&self.without_manager, ON_WORKERS)
+            (&self.without_manager, WORKER_CONSTRAINT)
         };
         (!nodes.is_empty()).then_some(constraint)
     }
@@ -62,7 +62,8 @@ impl WorkerHosts {
     }
 }
 
-/// Rejects a new `node.role==manager` constraint that no node satisfies. Swarm users expect every manager to run tasks.
+/// Rejects a new `node.role==manager` constraint that no node satisfies. In Swarm every manager runs tasks, but here
+/// only a manager's host that also runs a worker does, so the tasks would stay pending.
 pub async fn check_role_constraint(
     before: Option<&pb::ServiceSpec>,
     spec: &pb::ServiceSpec,
@@ -90,7 +91,8 @@ pub async fn check_role_constraint(
     ))
 }
 
-/// Refuses a feature that managers before 0.3.0 would misread or apply only in part. The client must have had a response.
+/// Refuses a feature that managers before 0.3.0 would misread or apply only in part. Call it after at least one
+/// request, because the client learns the manager's version from a response.
 pub fn require_managers_of_0_3(client: &Client, feature: &str) -> Result<(), Error> {
     if client.queues_changes() {
         return Ok(());

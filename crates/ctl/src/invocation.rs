@@ -37,18 +37,20 @@ pub struct GlobalArgs {
 impl Invocation {
     /// Opens a client for the cluster of the selected context.
     pub fn client(&self) -> Result<Client, Error> {
-        Ok(Client::open(&self.global.selection(), self.global.timeout)?.with_clock(&self.clock))
+        Ok(Client::open(&self.global.context_selection(), self.global.timeout)?
+            .with_clock(&self.clock))
     }
 }
 
 impl GlobalArgs {
-    pub fn selection(&self) -> Selection {
+    pub fn context_selection(&self) -> Selection {
         Selection { file: self.context_file.clone(), name: self.context.clone() }
     }
 }
 
-/// Runs `work` on this thread, and its connections on a worker thread. This thread blocks while its output is not being
-/// read, and managers drop a client that does not respond for a few seconds.
+/// Runs `work` on this thread, and its connections on a separate runtime thread. This thread blocks while stdout is not
+/// being read, as in a pager. The connections must stay responsive meanwhile, because managers drop a client that does
+/// not respond for a few seconds.
 pub fn block_on<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)

@@ -43,7 +43,7 @@ pub fn main() -> ExitCode {
     if let Some(code) = run_hidden_lab_command() {
         return to_exit_code(code);
     }
-    if let Some(code) = commands::import::helper::hidden_main() {
+    if let Some(code) = commands::import::helper::run_if_helper() {
         return to_exit_code(code);
     }
     completion::complete_if_requested();
@@ -75,7 +75,7 @@ fn run_hidden_lab_command() -> Option<i32> {
     match args.as_slice() {
         [noun, name] if noun == "lab" && name.starts_with("__") => {
             let rest: Vec<String> = std::env::args().skip(3).collect();
-            cluster_lab::hidden_main(name, &rest)
+            cluster_lab::run_hidden_command(name, &rest)
         }
         _ => None,
     }

@@ -11,7 +11,7 @@ use std::os::fd::AsFd;
 
 use clap::ValueEnum;
 use cluster_client::{Error, Exit};
-use cluster_input::quote::{one_line, shortened};
+use cluster_input::quote::{one_line, truncate_with_ellipsis};
 use serde::Serialize;
 use terminal_size::{Height, Width, terminal_size_of};
 
@@ -55,9 +55,9 @@ impl OutputArgs {
         describe: impl Fn(&T) -> String,
     ) -> Result<(), Error> {
         match (self.quiet, self.output) {
-            (true, _) => printer.data(name),
+            (true, _) => printer.print_line(name),
             (false, OutputFormat::Json) => printer.json(view),
-            (false, OutputFormat::Table) => printer.raw(describe(view).as_bytes()),
+            (false, OutputFormat::Table) => printer.write_stdout(describe(view).as_bytes()),
         }
     }
 }
@@ -88,7 +88,8 @@ fn query_window_size(stream: impl AsFd) -> Option<WindowSize> {
 pub struct Printer {
     out: OutputStream,
     err: OutputStream,
-    /// Number of lines of the live display that are currently on the terminal.
+    /// Number of lines of the live display (the progress lines that are redrawn in place) that are currently on the
+    /// terminal.
     drawn_lines: usize,
     /// Reads a line of user input. `None` if the session is not interactive.
     read_line: Option<Box<dyn FnMut() -> String>>,
@@ -159,12 +160,12 @@ impl Printer {
     }
 
     /// Prints one line of data to stdout.
-    pub fn data(&mut self, line: &str) -> Result<(), Error> {
-        self.raw(format!("{line}\n").as_bytes())
+    pub fn print_line(&mut self, line: &str) -> Result<(), Error> {
+        self.write_stdout(format!("{line}\n").as_bytes())
     }
 
     /// Writes bytes to stdout unchanged.
-    pub fn raw(&mut self, bytes: &[u8]) -> Result<(), Error> {
+    pub fn write_stdout(&mut self, bytes: &[u8]) -> Result<(), Error> {
         let written = self.out.writer.write_all(bytes).and_then(|()| self.out.writer.flush());
         written.map_err(|error| match error.kind() {
             io::ErrorKind::BrokenPipe => Error::reader_left(),
@@ -173,14 +174,14 @@ impl Printer {
     }
 
     /// Forwards a container's stderr output unchanged.
-    pub fn raw_err(&mut self, bytes: &[u8]) {
+    pub fn write_stderr(&mut self, bytes: &[u8]) {
         let _ = self.err.writer.write_all(bytes).and_then(|()| self.err.writer.flush());
     }
 
     pub fn json(&mut self, value: &impl Serialize) -> Result<(), Error> {
         let text = serde_json::to_string_pretty(value)
             .map_err(|error| Error::refused("encoding JSON").cause(error.to_string()))?;
-        self.data(&text)
+        self.print_line(&text)
     }
 
     pub fn table(&mut self, table: &Table) -> Result<(), Error> {
@@ -188,7 +189,7 @@ impl Printer {
             Some((columns, _)) => table.render_for_width(columns),
             None => table.to_string(),
         };
-        self.raw(text.as_bytes())
+        self.write_stdout(text.as_bytes())
     }
 
     /// Returns whether a live display is on the terminal, which the next `draw` overwrites.
@@ -218,11 +219,12 @@ impl Printer {
     pub fn draw(&mut self, lines: &[String]) {
         let columns = self.err.window_size().map_or(usize::MAX, |(columns, _)| columns);
         let max_lines = self.max_live_lines();
-        let mut lines: Vec<String> = lines.iter().map(|line| shortened(line, columns)).collect();
+        let mut lines: Vec<String> =
+            lines.iter().map(|line| truncate_with_ellipsis(line, columns)).collect();
         if lines.len() > max_lines {
             let omitted = lines.len() - max_lines + 1;
             lines.truncate(max_lines - 1);
-            lines.push(shortened(&format!("… and {omitted} more lines"), columns));
+            lines.push(truncate_with_ellipsis(&format!("… and {omitted} more lines"), columns));
         }
         let mut text = String::new();
         if self.drawn_lines > 0 {
@@ -281,7 +283,7 @@ mod tests {
     fn broken_stdout_pipe_is_a_normal_exit() {
         let err = CapturedOutput::default();
         let mut printer = Printer::with_writers(Box::new(ClosedPipe), Box::new(err.clone()), false);
-        let error = printer.data("x").unwrap_err();
+        let error = printer.print_line("x").unwrap_err();
         assert_eq!(error.exit.code(), 0);
         printer.error(&error);
         assert_eq!(err.text(), "");

@@ -23,7 +23,8 @@ use cluster_wire::states::{HasState, JobOutcome, ObservedState};
 use self::rollout::RolloutTracker;
 pub use self::rollout::ServiceBaseline;
 use self::slot::{
-    SlotProgress, SlotTasks, has_failed, is_stopping, occupies_slot, slot_numbers, stall_reason,
+    SlotProgress, SlotTasks, exited_on_its_own, is_stopping, occupies_slot, slot_numbers,
+    stall_reason,
 };
 
 /// Number of failures after which a slot is no longer expected to run.
@@ -31,7 +32,7 @@ const FAILURES_MAX: usize = 3;
 /// After a task has failed, the settle time is multiplied by ten, but not raised above this limit.
 const SETTLE_AFTER_FAILURE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of slots that are tracked individually. For larger services the managers send only about this many
-/// tasks, and the service's counters cover the rest.
+/// tasks, so progress is taken from the service's task counters instead.
 const SLOTS_MAX: u32 = 1500;
 /// How long a global service must have no tasks before it counts as having no eligible node.
 const NO_NODES_SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -58,7 +59,7 @@ pub enum ProgressVerdict {
         reason: String,
     },
     /// Tasks exit successfully on their own, so the workload is a job rather than a service.
-    TasksExit {
+    TasksCompleted {
         reason: String,
     },
     /// Tasks are failing, and waiting longer will not help.
@@ -94,7 +95,7 @@ pub struct ProgressView {
     pub desired: u32,
     pub running: u32,
     /// Number of tasks that must stop, because their revision is outdated or their slot is surplus.
-    pub to_stop: u32,
+    pub tasks_to_stop: u32,
     /// Number of completed slots. Only jobs set this.
     pub completed: Option<u32>,
     /// The status line of the rollout; may be empty.
@@ -120,16 +121,17 @@ pub struct WaitLimits {
     /// Whether a task that exits successfully counts as done, although the service is not a job.
     pub may_exit: bool,
     /// Whether it is enough that each slot's task has started.
-    pub only_started: bool,
+    pub needs_only_start: bool,
 }
 
 #[derive(Debug)]
 pub struct ProgressTracker {
     limits: WaitLimits,
     started_at: Instant,
-    /// The revision before the change. Its earlier failures do not count, because the user already knew of them.
+    /// The revision before the change. Failures from before the change do not count, because the user already knew of
+    /// them.
     revision_before: Option<u32>,
-    known_failures: Option<BTreeSet<String>>,
+    earlier_failures: Option<BTreeSet<String>>,
     has_observed: bool,
     /// The service as it was last observed.
     service: pb::Service,
@@ -146,7 +148,7 @@ pub struct ProgressTracker {
     slots: BTreeMap<u32, SlotProgress>,
     all_running_since: Option<Instant>,
     /// How long a task may take to stop.
-    stop_time: Duration,
+    stop_timeout: Duration,
     /// Slots that have kept running since before the change, and so need no settle time.
     stable_slots: BTreeSet<u32>,
     is_unstable: bool,
@@ -160,8 +162,8 @@ impl ProgressTracker {
             limits,
             started_at: now,
             revision_before: baseline.revision,
-            is_unstable: baseline.is_unstable,
-            known_failures: None,
+            is_unstable: baseline.settles_running_tasks,
+            earlier_failures: None,
             has_observed: false,
             service: pb::Service::default(),
             mode: Mode::Unspecified,
@@ -174,7 +176,7 @@ impl ProgressTracker {
             last_progress_at: now,
             slots: BTreeMap::new(),
             all_running_since: None,
-            stop_time: Duration::ZERO,
+            stop_timeout: Duration::ZERO,
             stable_slots: BTreeSet::new(),
             any_failed: false,
         }
@@ -186,11 +188,12 @@ impl ProgressTracker {
         self.service.clone_from(service);
         self.mode = service.spec.as_ref().map_or(Mode::Unspecified, pb::ServiceSpec::mode);
         self.desired = service.desired;
-        self.stop_time = stop_time(service.spec.as_ref());
+        self.stop_timeout = stop_time(service.spec.as_ref());
         self.completed = service.completed;
         self.outcome = service.run.as_ref().and_then(HasState::typed);
         self.rollout.observe(service);
-        // If an older revision has an equivalent task spec, the service does not count its tasks as outdated.
+        // A task of an older revision also counts as current if the service reports no outdated tasks, which happens
+        // when both revisions have an equivalent task spec.
         let is_current = |task: &&pb::Task| {
             task.revision == service.revision || (service.outdated == 0 && occupies_slot(task))
         };
@@ -202,9 +205,10 @@ impl ProgressTracker {
         let revision_before = self.revision_before;
         let may_exit = self.is_job() || self.limits.may_exit;
         // If tasks may exit, a successful exit is not a failure.
-        let has_failed =
-            |task: &pb::Task| has_failed(task) && !(may_exit && task.is(ObservedState::Complete));
-        let ignored_failures = self.known_failures.get_or_insert_with(|| {
+        let has_failed = |task: &pb::Task| {
+            exited_on_its_own(task) && !(may_exit && task.is(ObservedState::Complete))
+        };
+        let ignored_failures = self.earlier_failures.get_or_insert_with(|| {
             let same_revision = revision_before == Some(service.revision);
             let ended =
                 tasks.iter().filter(is_current).filter(|task| same_revision && has_failed(task));
@@ -267,7 +271,7 @@ impl ProgressTracker {
     }
 
     fn count_running(&mut self, service: &pb::Service, all_tracked: bool, now: Instant) {
-        self.any_failed |= self.slots.values().any(|slot| !slot.failed.is_empty());
+        self.any_failed |= self.slots.values().any(|slot| !slot.failed_task_ids.is_empty());
         self.running = if all_tracked {
             count_u32(self.slots.values().filter(|slot| self.is_satisfied(slot)))
         } else {
@@ -284,11 +288,11 @@ impl ProgressTracker {
 
     /// Returns whether the slot is running, has exited as allowed, or has started if that is enough.
     fn is_satisfied(&self, slot: &SlotProgress) -> bool {
-        slot.running || self.is_finished(slot) || self.limits.only_started && slot.started
+        slot.running || self.is_finished(slot) || self.limits.needs_only_start && slot.started
     }
 
     fn is_finished(&self, slot: &SlotProgress) -> bool {
-        self.limits.may_exit && slot.done && slot.restarts_exhausted
+        self.limits.may_exit && slot.is_completed && slot.restarts_exhausted
     }
 
     fn is_job(&self) -> bool {
@@ -328,7 +332,7 @@ impl ProgressTracker {
         let last = failures.find(|failure| !failure.is_empty()).map(|last| format!(": {last}"));
         match self.outcome {
             Some(JobOutcome::Succeeded) => ProgressVerdict::Converged,
-            _ if self.limits.only_started && self.slots.values().any(|slot| slot.started) => {
+            _ if self.limits.needs_only_start && self.slots.values().any(|slot| slot.started) => {
                 ProgressVerdict::Converged
             }
             Some(JobOutcome::Failed) => {
@@ -405,16 +409,17 @@ impl ProgressTracker {
     fn failure_verdict(&self) -> Option<ProgressVerdict> {
         let is_exhausted = |slot: &SlotProgress| slot.restarts_exhausted && !self.is_finished(slot);
         let exhausted_slot = self.slots.iter().find(|(_, slot)| is_exhausted(slot));
-        let (number, slot) = exhausted_slot
-            .or_else(|| self.slots.iter().find(|(_, slot)| slot.failed.len() >= FAILURES_MAX))?;
-        let (times, last) = (slot.failed.len(), &slot.last_failure);
+        let (number, slot) = exhausted_slot.or_else(|| {
+            self.slots.iter().find(|(_, slot)| slot.failed_task_ids.len() >= FAILURES_MAX)
+        })?;
+        let (times, last) = (slot.failed_task_ids.len(), &slot.last_failure);
         let reason = match (exhausted_slot, slot.exited_cleanly) {
             (Some(_), _) => format!("slot {number}: {last}; its {RESTARTS_EXHAUSTED}"),
             (None, true) => format!("slot {number} ended {times} times, last: {last}"),
             (None, false) => format!("slot {number} failed {times} times, last: {last}"),
         };
         Some(if slot.exited_cleanly {
-            ProgressVerdict::TasksExit { reason }
+            ProgressVerdict::TasksCompleted { reason }
         } else {
             ProgressVerdict::Failing { reason, next_steps: None }
         })
@@ -426,13 +431,13 @@ impl ProgressTracker {
         // back-off, and a job's run time.
         let is_expected_wait = |slot: &SlotProgress| match (self.is_job(), self.rollout.is_active())
         {
-            (true, _) => slot.awaits_turn || slot.awaits_start || slot.done,
+            (true, _) => slot.awaits_turn || slot.awaits_start || slot.is_completed,
             (false, true) => slot.awaits_turn,
             (false, false) => false,
         };
         let stalled_since = |slot: &SlotProgress| match (slot.awaits_turn, slot.awaits_stop) {
             (true, _) => self.last_progress_at,
-            (false, true) => slot.last_progress_at + self.stop_time,
+            (false, true) => slot.last_progress_at + self.stop_timeout,
             (false, false) => slot.last_progress_at,
         };
         let stalled =
@@ -464,11 +469,12 @@ impl ProgressTracker {
 
     /// Returns the data for the progress display.
     pub fn view(&self) -> ProgressView {
-        let is_shown = |slot: &&SlotProgress| !(self.is_job() && (slot.awaits_turn || slot.done));
+        let is_shown =
+            |slot: &&SlotProgress| !(self.is_job() && (slot.awaits_turn || slot.is_completed));
         ProgressView {
             desired: self.desired,
             running: self.running,
-            to_stop: self.to_stop,
+            tasks_to_stop: self.to_stop,
             completed: self.is_job().then_some(self.completed),
             rollout: self.rollout.describe(),
             settle_note: self.settle_note(),

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::UNIX_EPOCH;
 
-pub use cluster_wire::time::ago;
+pub use cluster_wire::time::format_time_ago;
 
 /// Capitalizes a word as Docker does for states: `Running`.
 pub fn capitalize(text: &str) -> String {
@@ -74,12 +74,12 @@ mod tests {
 
     #[test]
     fn ages_are_formatted_in_words() {
-        assert_eq!(ago(1_000, 1_500), "just now");
-        assert_eq!(ago(1_000, 2_000), "1 second ago");
-        assert_eq!(ago(1_000, 121_000), "2 minutes ago");
-        assert_eq!(ago(5_000, 1_000), "just now");
-        assert_eq!(ago(0, 1_000), "never");
-        assert_eq!(ago(1, 3 * 86_400_000), "2 days ago");
+        assert_eq!(format_time_ago(1_000, 1_500), "just now");
+        assert_eq!(format_time_ago(1_000, 2_000), "1 second ago");
+        assert_eq!(format_time_ago(1_000, 121_000), "2 minutes ago");
+        assert_eq!(format_time_ago(5_000, 1_000), "just now");
+        assert_eq!(format_time_ago(0, 1_000), "never");
+        assert_eq!(format_time_ago(1, 3 * 86_400_000), "2 days ago");
     }
 
     #[test]

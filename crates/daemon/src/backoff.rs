@@ -27,13 +27,13 @@ impl Backoff {
 
     /// Returns the next delay. There is no retry limit; a caller that needs a limit checks [`Backoff::attempts`].
     pub fn next_delay(&mut self) -> Duration {
-        let bound = self.bound();
+        let bound = self.max_next_delay();
         self.attempt = self.attempt.saturating_add(1);
         bound.mul_f64(self.rng.random_range(0.0..=1.0))
     }
 
     /// Returns the largest delay that the next call of [`Backoff::next_delay`] can return.
-    pub fn bound(&self) -> Duration {
+    pub fn max_next_delay(&self) -> Duration {
         self.initial
             .saturating_mul(1u32.checked_shl(self.attempt).unwrap_or(u32::MAX))
             .min(self.cap)
@@ -64,7 +64,7 @@ mod tests {
         let mut backoff = seeded(1);
         let bounds: Vec<u128> = (0..7)
             .map(|_| {
-                let bound = backoff.bound();
+                let bound = backoff.max_next_delay();
                 assert!(backoff.next_delay() <= bound);
                 bound.as_millis()
             })
@@ -74,7 +74,7 @@ mod tests {
             assert!(backoff.next_delay() <= Duration::from_secs(2));
         }
         backoff.reset();
-        assert_eq!(backoff.bound(), Duration::from_millis(100));
+        assert_eq!(backoff.max_next_delay(), Duration::from_millis(100));
         assert_eq!(backoff.attempts(), 0);
     }
 
@@ -94,6 +94,6 @@ mod tests {
     #[test]
     fn cap_below_initial_delay_is_ignored() {
         let backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(1));
-        assert_eq!(backoff.bound(), Duration::from_secs(5));
+        assert_eq!(backoff.max_next_delay(), Duration::from_secs(5));
     }
 }

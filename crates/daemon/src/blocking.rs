@@ -5,8 +5,8 @@ use std::any::Any;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinError;
 
-/// Runs `work` on the blocking thread pool, so that it does not delay other tasks. On a current-thread runtime, where
-/// it would delay other tasks anyway, it runs inline. This keeps simulations deterministic.
+/// Runs `work` on the blocking thread pool, so that it does not delay other tasks. On a current-thread runtime, `work`
+/// runs inline instead. Simulations use such a runtime, and a second thread would make them non-deterministic.
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {

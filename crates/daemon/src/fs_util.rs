@@ -72,8 +72,8 @@ pub fn chown_to_dir_owner(dir: &Path) -> Result<(), FsError> {
     Ok(())
 }
 
-/// Removes the temporary files that interrupted atomic writes left in `dir`. They may contain keys that should since
-/// have been sealed or deleted.
+/// Removes the temporary files that interrupted atomic writes left in `dir`. Such a file may hold a plaintext copy of a
+/// key that has since been encrypted or deleted.
 pub(crate) fn remove_temp_files(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

@@ -68,7 +68,8 @@ impl DataDirLock {
             Err((_, errno)) => return Err(to_error(errno.into())),
         };
         write_pid(&mut file).map_err(to_error)?;
-        // Temporary files are safe to remove, because the process that wrote them no longer holds the lock.
+        // Temporary files are safe to remove: only the lock holder writes them, so any that exist are left from an
+        // earlier process.
         crate::fs_util::remove_temp_files(dir)
             .map_err(|source| LockError::Cleanup { dir: dir.to_owned(), source })?;
         Ok(Self { dir: dir.to_owned(), _file: file })

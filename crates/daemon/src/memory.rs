@@ -13,9 +13,9 @@ pub fn trim_heap() {
     }
 }
 
-/// Marks the process as non-dumpable, because its memory contains keys and secrets. This prevents core dumps, which
-/// hosts store on disk, and access by other processes of the same user. Binaries that this process executes are not
-/// affected.
+/// Marks the process as non-dumpable, because its memory contains keys and secrets. The kernel then writes no core dump
+/// to disk, and denies other processes of the same user access to the memory. Binaries that this process executes are
+/// not affected.
 pub fn disable_dumps() -> io::Result<()> {
     Ok(nix::sys::prctl::set_dumpable(false)?)
 }

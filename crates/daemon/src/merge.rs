@@ -8,8 +8,8 @@ use futures::stream::{self, BoxStream, Fuse, FuturesUnordered};
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep};
 
-/// Maximum total time for which endless streams may delay each other. Without it, a busy stream whose clock is behind
-/// would delay the other streams forever.
+/// Maximum total time for which the merge holds back buffered items to wait for endless streams. Without this limit, a
+/// busy stream whose timestamps lag behind would always come first, and starve the other streams.
 const MAX_TOTAL_WAIT: Duration = Duration::from_secs(5);
 
 /// Merges streams that are each sorted by `key`. For equal keys, the earlier stream comes first.
@@ -26,10 +26,10 @@ pub fn merge_sorted<T: Send + 'static>(
         streams: streams.enumerate().boxed().fuse(),
         key,
         idle_timeout,
-        wait_left: MAX_TOTAL_WAIT,
+        wait_budget: MAX_TOTAL_WAIT,
         heads: BTreeMap::new(),
-        awaited: FuturesUnordered::new(),
-        idle: FuturesUnordered::new(),
+        active_reads: FuturesUnordered::new(),
+        idle_reads: FuturesUnordered::new(),
     };
     stream::unfold(merge, |mut merge| async { Some((merge.next().await?, merge)) }).fuse().boxed()
 }
@@ -42,12 +42,13 @@ struct MergeState<T> {
     streams: Fuse<BoxStream<'static, IndexedStream<T>>>,
     key: fn(&T) -> u64,
     idle_timeout: Option<Duration>,
-    wait_left: Duration,
+    wait_budget: Duration,
     /// The buffered next item of each stream, and whether that stream is marked idle, by sort key and stream index.
     heads: BTreeMap<(u64, usize), (T, IndexedStream<T>, bool)>,
     /// The reads that must finish before an item is returned.
-    awaited: FuturesUnordered<PendingRead<T>>,
-    idle: FuturesUnordered<PendingRead<T>>,
+    active_reads: FuturesUnordered<PendingRead<T>>,
+    /// The reads of streams that are marked idle. The merge does not wait for them.
+    idle_reads: FuturesUnordered<PendingRead<T>>,
 }
 
 impl<T: Send + 'static> MergeState<T> {
@@ -55,27 +56,27 @@ impl<T: Send + 'static> MergeState<T> {
         loop {
             let has_head = !self.heads.is_empty();
             let expects_streams = self.idle_timeout.is_none() && !self.streams.is_done();
-            let is_ready = has_head && self.awaited.is_empty() && !expects_streams;
+            let is_ready = has_head && self.active_reads.is_empty() && !expects_streams;
             let timeout =
-                self.idle_timeout.filter(|_| has_head).map(|limit| limit.min(self.wait_left));
+                self.idle_timeout.filter(|_| has_head).map(|limit| limit.min(self.wait_budget));
             let started = Instant::now();
             tokio::select! {
                 biased;
-                source = self.streams.next(), if !self.streams.is_done() => self.awaited.extend(source.map(read_next)),
-                Some(head) = self.awaited.next() => self.store_head(head, false),
-                Some(head) = self.idle.next() => self.store_head(head, true),
+                source = self.streams.next(), if !self.streams.is_done() => self.active_reads.extend(source.map(read_next)),
+                Some(head) = self.active_reads.next() => self.store_head(head, false),
+                Some(head) = self.idle_reads.next() => self.store_head(head, true),
                 () = std::future::ready(()), if is_ready => break,
                 () = async { sleep(timeout.unwrap_or_default()).await }, if timeout.is_some() => {
-                    self.idle.extend(std::mem::take(&mut self.awaited));
+                    self.idle_reads.extend(std::mem::take(&mut self.active_reads));
                 }
                 else => return None,
             }
             if has_head {
-                self.wait_left = self.wait_left.saturating_sub(started.elapsed());
+                self.wait_budget = self.wait_budget.saturating_sub(started.elapsed());
             }
         }
         let (_, (item, source, is_idle)) = self.heads.pop_first()?;
-        let reads = if is_idle { &self.idle } else { &self.awaited };
+        let reads = if is_idle { &self.idle_reads } else { &self.active_reads };
         reads.push(read_next(source));
         Some(item)
     }

@@ -21,7 +21,7 @@ pub use exposition::{Exposition, LabelSet};
 pub use histogram::Histogram;
 
 /// Allowed suffixes of a metric name, before a counter's `_total`: a base unit, the counted objects, or a state.
-const UNITS: &[&str] = &[
+const NAME_SUFFIXES: &[&str] = &[
     "bytes",
     "seconds",
     "ratio",
@@ -228,7 +228,7 @@ pub fn lint_metrics(prefix: &str, metrics: &[&Metric]) -> Vec<String> {
                 stem.is_some() == (kind == MetricKind::Counter),
                 "must end in _total if and only if it is a counter",
             ),
-            (UNITS.contains(&unit), "does not end with a known unit"),
+            (NAME_SUFFIXES.contains(&unit), "does not end with a known unit"),
             (
                 labels.iter().all(|label| is_snake_case(label)),
                 "has a label that is not in snake case",

@@ -9,8 +9,8 @@ use std::cell::{Cell, RefCell};
 use std::panic::{self, AssertUnwindSafe, PanicHookInfo};
 
 pub use record::{
-    FILE_NAME, PATH_VARIABLE, PanicEntry, child_environment, read, recent, record_in_data_dir,
-    record_in_parent_file, record_in_preopened_file, recorded,
+    FILE_NAME, PATH_VARIABLE, PanicEntry, child_environment, first_recent_panic, read,
+    read_own_record, record_in_data_dir, record_in_inherited_file, record_in_preopened_file,
 };
 
 thread_local! {
@@ -42,8 +42,8 @@ fn describe(info: &PanicHookInfo<'_>) -> String {
 /// Runs `poll` as part of a supervised task. A panic is returned as an error with its message and location.
 pub(crate) fn catch_supervised<T>(poll: impl FnOnce() -> T) -> Result<T, String> {
     let was_supervised = SUPERVISED.replace(true);
-    // After a panic the future is dropped without being polled again, so its incomplete work is observable only through
-    // state that it shares.
+    // `AssertUnwindSafe` holds because a future that panicked is dropped and never polled again. Its half-finished
+    // changes are visible only in state that it shares with other tasks.
     let result = panic::catch_unwind(AssertUnwindSafe(poll));
     SUPERVISED.set(was_supervised);
     result.map_err(|payload| match PANIC_LOCATION.take() {

@@ -98,7 +98,7 @@ struct ScopeInner {
     running: Mutex<BTreeMap<u64, RunningTask>>,
     emptied: Notify,
     next_id: Arc<AtomicU64>,
-    failed: watch::Sender<Option<ScopeFailure>>,
+    first_failure: watch::Sender<Option<ScopeFailure>>,
 }
 
 struct RunningTask {
@@ -117,7 +117,7 @@ impl Scope {
                 running: Mutex::default(),
                 emptied: Notify::new(),
                 next_id: Arc::default(),
-                failed: watch::Sender::new(None),
+                first_failure: watch::Sender::new(None),
             }),
         }
     }
@@ -134,12 +134,13 @@ impl Scope {
                 running: Mutex::default(),
                 emptied: Notify::new(),
                 next_id: parent.next_id.clone(),
-                failed: parent.failed.clone(),
+                first_failure: parent.first_failure.clone(),
             }),
         }
     }
 
     /// Runs `task` until it completes. If the scope is cancelled first, the task is dropped at its next await point.
+    /// `kind` is the task's name in logs and errors.
     pub fn spawn<F>(&self, kind: &'static str, on_error: OnError, task: F)
     where
         F: Future<Output: SupervisedOutput> + Send + 'static,
@@ -240,7 +241,7 @@ impl Scope {
 
     /// Completes when a task with [`OnError::Shutdown`], anywhere in the tree, has failed.
     pub async fn failed(&self) -> ScopeFailure {
-        let mut failed = self.inner.failed.subscribe();
+        let mut failed = self.inner.first_failure.subscribe();
         match failed.wait_for(Option::is_some).await.map(|failure| (*failure).clone()) {
             Ok(Some(failure)) => failure,
             // This cannot happen: the sender lives as long as `self`, and the predicate guarantees `Some`.
@@ -267,7 +268,7 @@ impl Scope {
     }
 
     /// Returns the kind of each task that is running in this scope or its children.
-    pub fn running(&self) -> Vec<&'static str> {
+    pub fn running_task_kinds(&self) -> Vec<&'static str> {
         let running = lock(&self.inner.running);
         running.values().map(|task| task.kind).collect()
     }
@@ -338,7 +339,7 @@ impl ScopeInner {
         if on_error == OnError::Shutdown {
             let failure = ScopeFailure { scope: self.path.clone(), kind, error: error.to_owned() };
             // Only the first failure is kept, because later failures are often its consequence.
-            self.failed.send_if_modified(|current| {
+            self.first_failure.send_if_modified(|current| {
                 let first = current.is_none();
                 current.get_or_insert(failure);
                 first
@@ -393,7 +394,8 @@ async fn supervise(task: impl Future<Output = Option<anyhow::Error>>) -> Result<
 type ErasedTask = Pin<Box<dyn Future<Output = Option<anyhow::Error>> + Send>>;
 
 fn erase(task: impl Future<Output: SupervisedOutput> + Send + 'static) -> ErasedTask {
-    // Wrapping the task in an async block would store it twice, which matters with thousands of sessions.
+    // The task is boxed and polled directly. Wrapping it in an async block would store its state twice, which wastes
+    // memory on a manager with thousands of worker sessions.
     let mut task = Box::pin(task);
     Box::pin(poll_fn(move |cx| task.as_mut().poll(cx).map(SupervisedOutput::into_error)))
 }

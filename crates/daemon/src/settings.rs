@@ -14,8 +14,8 @@ pub fn env_var_name(prefix: &str, option: &str) -> String {
     format!("{prefix}_{}", option.to_ascii_uppercase().replace('-', "_"))
 }
 
-/// Treats empty variables, and flag variables that are `false`, as unset. Otherwise they would conflict with mutually
-/// exclusive options.
+/// Treats empty variables, and flag variables that are `false`, as unset. Otherwise clap would count the option as
+/// given, and report a conflict with any mutually exclusive option.
 pub fn ignore_empty_env_vars(command: Command) -> Command {
     command.mut_args(|arg| {
         let is_flag = matches!(arg.get_action(), ArgAction::SetTrue);

@@ -15,17 +15,17 @@ pub const NOTIFY_ENV_VARS: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHD
 const PINGS_PER_TIMEOUT: u32 = 3;
 
 /// Reports that start-up is complete. Repeated calls only update the status.
-pub fn ready(status: &str) {
+pub fn notify_ready(status: &str) {
     notify(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
 /// Sets the one-line status that `systemctl status` shows.
-pub fn status(status: &str) {
+pub fn notify_status(status: &str) {
     notify(&[NotifyState::Status(status)]);
 }
 
 /// Reports that shutdown has begun.
-pub fn stopping(status: &str) {
+pub fn notify_stopping(status: &str) {
     notify(&[NotifyState::Stopping, NotifyState::Status(status)]);
 }
 
@@ -89,12 +89,12 @@ mod tests {
 
     /// Simulates a daemon that passes four health checks and then hangs.
     async fn fake_daemon() {
-        ready("serving");
-        status("in session");
+        notify_ready("serving");
+        notify_status("in session");
         let (checks, is_stuck) = (AtomicU32::new(0), Notify::new());
         let watch = run_watchdog(|| async {
             if checks.fetch_add(1, Ordering::SeqCst) >= 4 {
-                stopping("stuck");
+                notify_stopping("stuck");
                 is_stuck.notify_one();
                 std::future::pending::<()>().await;
             }

@@ -48,8 +48,8 @@ pub fn init(format: LogFormat, default_filter: &str) -> Result<(), TelemetryErro
         (format == LogFormat::Journal).then(|| JournalLayer::connect(Path::new(JOURNALD_SOCKET)));
     let subscriber = match journal {
         Some(Ok(journal)) => Box::new(tracing_subscriber::registry().with(filter).with(journal)),
-        // If the journal is unavailable, its format falls back to stderr with priority prefixes, which a collector may
-        // parse.
+        // Text and JSON go to stderr. So does the journal format if journald is unavailable; each line then has a
+        // priority prefix, which a log collector may parse.
         _ => build_subscriber(format, filter, color, std::io::stderr),
     };
     tracing::subscriber::set_global_default(subscriber)
@@ -88,19 +88,19 @@ struct PriorityPrefix<M>(M);
 
 struct PriorityWriter<W> {
     writer: W,
-    level: &'static str,
+    priority: &'static str,
 }
 
 impl<'w, M: MakeWriter<'w>> MakeWriter<'w> for PriorityPrefix<M> {
     type Writer = PriorityWriter<M::Writer>;
 
     fn make_writer(&'w self) -> Self::Writer {
-        PriorityWriter { writer: self.0.make_writer(), level: "6" }
+        PriorityWriter { writer: self.0.make_writer(), priority: "6" }
     }
 
     fn make_writer_for(&'w self, metadata: &Metadata<'_>) -> Self::Writer {
         let level = journal::priority(*metadata.level());
-        PriorityWriter { writer: self.0.make_writer_for(metadata), level }
+        PriorityWriter { writer: self.0.make_writer_for(metadata), priority: level }
     }
 }
 
@@ -109,7 +109,7 @@ impl<W: Write> Write for PriorityWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut event = Vec::with_capacity(bytes.len() + 16);
         for line in bytes.split_inclusive(|byte| *byte == b'\n') {
-            let _ = write!(event, "<{}>", self.level);
+            let _ = write!(event, "<{}>", self.priority);
             event.extend_from_slice(line);
         }
         self.writer.write_all(&event)?;

@@ -8,9 +8,11 @@ use std::path::Path;
 
 use tokio::net::{UnixListener, UnixStream};
 
-/// Listens on a socket at `path` that is owned by `uid` and has mode 0600. The path may exceed the usual length limit,
-/// and its directory must not be writable by that user. An existing socket is replaced atomically, so there is always a
-/// listener.
+/// Listens on a socket at `path` that is owned by `uid` and has mode 0600. The user `uid` must not have write access to
+/// the parent directory.
+///
+/// The socket is bound through `/proc/self/fd`, so `path` may exceed the length limit of socket addresses. It is then
+/// renamed over any existing socket, so clients always find a listener.
 pub fn listen_for_uid(path: &Path, uid: u32) -> io::Result<UnixListener> {
     let dir = File::open(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
     let temp_path = format!("/proc/self/fd/{}/{}.new", dir.as_raw_fd(), std::process::id());

@@ -26,8 +26,8 @@ fn main() -> Result<()> {
     fs::write(out.join("web.tar"), archive).context("writing the archive")
 }
 
-/// Compiles the server by calling rustc directly, which works because it uses only the standard library. As a Cargo
-/// dependency it would inherit the workspace's compiler flags.
+/// Compiles the server by calling rustc directly, which works because the server uses only the standard library. Cargo
+/// is avoided, because it would apply the workspace's compiler flags to the server.
 fn compile(source: &Path, binary: &Path) -> Result<Vec<u8>> {
     let mut rustc = Command::new(cargo_env("RUSTC")?);
     rustc

@@ -26,13 +26,13 @@ const GROUP: &str = "root:x:0:\nweb:x:1000:\nnogroup:x:65534:\n";
 /// One content-addressed blob of the layout.
 struct OciBlob {
     bytes: Vec<u8>,
-    hex: String,
+    sha256_hex: String,
 }
 
 impl OciBlob {
     fn new(bytes: Vec<u8>) -> Self {
         let hex = hex::encode(Sha256::digest(&bytes));
-        Self { bytes, hex }
+        Self { bytes, sha256_hex: hex }
     }
 
     fn json(value: &Value) -> Result<Self> {
@@ -42,26 +42,26 @@ impl OciBlob {
     fn descriptor(&self, media_type: &str) -> Value {
         json!({
             "mediaType": media_type,
-            "digest": format!("sha256:{}", self.hex),
+            "digest": format!("sha256:{}", self.sha256_hex),
             "size": self.bytes.len(),
         })
     }
 
     fn path(&self) -> String {
-        format!("blobs/sha256/{}", self.hex)
+        format!("blobs/sha256/{}", self.sha256_hex)
     }
 }
 
 /// Builds the complete image archive for the server binary.
 pub fn archive(binary: &[u8]) -> Result<Vec<u8>> {
-    let tar = layer(binary)?;
+    let tar = build_layer(binary)?;
     let diff_id = format!("sha256:{}", hex::encode(Sha256::digest(&tar)));
     let layer = OciBlob::new(gzip(&tar)?);
     let mut index = Vec::new();
     let mut docker_manifests = Vec::new();
     let mut blobs = Vec::new();
     for version in VERSIONS {
-        let config = OciBlob::json(&config(version, &diff_id)?)?;
+        let config = OciBlob::json(&image_config(version, &diff_id)?)?;
         let manifest = OciBlob::json(&json!({
             "schemaVersion": 2,
             "mediaType": "application/vnd.oci.image.manifest.v1+json",
@@ -116,7 +116,7 @@ fn write_archive(files: &BTreeMap<String, Vec<u8>>) -> Result<Vec<u8>> {
 }
 
 /// Builds the only layer: the server, a writable `/tmp`, and entries for the users and groups that it may run as.
-fn layer(binary: &[u8]) -> Result<Vec<u8>> {
+fn build_layer(binary: &[u8]) -> Result<Vec<u8>> {
     let mut tar = tar::Builder::new(Vec::new());
     for (path, mode) in [("etc/", 0o755), ("tmp/", 0o1777)] {
         tar.append_data(&mut header(tar::EntryType::Directory, mode, 0), path, [].as_slice())?;
@@ -149,7 +149,7 @@ fn gzip(bytes: &[u8]) -> Result<Vec<u8>> {
     encoder.finish().context("compressing the layer")
 }
 
-fn config(version: &str, diff_id: &str) -> Result<Value> {
+fn image_config(version: &str, diff_id: &str) -> Result<Value> {
     let mut config = json!({
         "created": CREATED,
         "architecture": architecture()?,

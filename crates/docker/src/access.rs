@@ -3,7 +3,7 @@
 mod admission;
 
 use cluster_model::spec::DOCKER_API_SCOPES;
-use cluster_wire::legacy::without_check_output;
+use cluster_wire::legacy::strip_health_check_output;
 use http::StatusCode;
 
 pub use self::admission::{GrantSource, ResponseKind, TaskConnection, TaskSocket};
@@ -43,7 +43,8 @@ pub struct AccessGrant {
     pub read_only: bool,
     pub task_id: String,
     pub node_id: String,
-    /// Whether the service is global. Such a service aggregates per-node results, so each task sees only its own node.
+    /// Whether the service is global. Each task of a global service sees only the containers on its own node, because
+    /// such a service aggregates per-node results.
     pub is_global: bool,
 }
 
@@ -99,12 +100,16 @@ impl CallerRights {
 
     /// Redacts a task's or rollout's message for the scope `discover`. The output of a failed health check follows its
     /// exit code in the message, and can contain values of environment variables.
-    pub fn message<'a>(&self, message: &'a str) -> &'a str {
-        if self.scope == AccessScope::Discover { without_check_output(message) } else { message }
+    pub fn redact_message<'a>(&self, message: &'a str) -> &'a str {
+        if self.scope == AccessScope::Discover {
+            strip_health_check_output(message)
+        } else {
+            message
+        }
     }
 
     /// Masks the value of a `KEY=VALUE` environment variable for the scope `discover`.
-    pub fn variable(&self, variable: &str) -> String {
+    pub fn redact_variable(&self, variable: &str) -> String {
         match variable.split_once('=') {
             Some((key, _)) if self.scope == AccessScope::Discover => format!("{key}=***"),
             _ => variable.to_owned(),

@@ -25,8 +25,8 @@ use crate::reply::{self, Reply};
 use crate::route::routes;
 use crate::time::now_ms;
 
-pub use container::{ContainerState, HealthStatus, TaskContainer, protocol};
-pub use view::summary;
+pub use container::{ContainerState, HealthStatus, TaskContainer, protocol_name};
+pub use view::summary_json;
 
 routes! {
     GET "/containers/json" Discover => list;
@@ -45,15 +45,15 @@ async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
     let objects = ctx.objects().await?;
     let containers = all(&objects, &ctx.rights).collect();
     let objects = ctx.with_image_configs(&objects, containers).await;
-    let networks = ctx.engine.lists.networks().await?;
-    let with_stopped = ctx.is_set("all") || limit.is_some();
+    let networks = ctx.engine.list_cache.networks().await?;
+    let with_stopped = ctx.is_flag_set("all") || limit.is_some();
     let selected = select::select(&objects, &networks, &ctx.rights, &filters, with_stopped)?;
     let limited = selected.iter().take(limit.unwrap_or(usize::MAX));
     let (ids, now_ms): (Vec<_>, _) =
         (limited.map(|container| container.task.id.clone()).collect(), now_ms());
     Ok(reply::chunked_list(ids, move |ids| {
         let containers = ids.iter().map(|id| TaskContainer::new(&objects, &objects.tasks[id]));
-        containers.map(|container| view::summary(&container, &networks, now_ms)).collect()
+        containers.map(|container| view::summary_json(&container, &networks, now_ms)).collect()
     }))
 }
 
@@ -62,8 +62,8 @@ async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
     let container = find(&objects, &ctx.rights, &ctx.name)?;
     let objects = ctx.with_image_configs(&objects, vec![container]).await;
     let container = TaskContainer::new(&objects, container.task);
-    let networks = ctx.engine.lists.networks().await?;
-    Ok(reply::ok(view::details(&container, &networks, &ctx.rights)))
+    let networks = ctx.engine.list_cache.networks().await?;
+    Ok(reply::ok(view::inspect_json(&container, &networks, &ctx.rights)))
 }
 
 /// Returns all containers that the caller may see, including stopped containers.
@@ -71,10 +71,10 @@ pub fn all<'a>(
     objects: &'a ClusterSnapshot,
     rights: &CallerRights,
 ) -> impl Iterator<Item = TaskContainer<'a>> {
-    matching(objects, rights, |_| true)
+    filter_containers(objects, rights, |_| true)
 }
 
-fn matching<'a>(
+fn filter_containers<'a>(
     objects: &'a ClusterSnapshot,
     rights: &CallerRights,
     predicate: impl Fn(&Task) -> bool,
@@ -99,21 +99,22 @@ pub fn find<'a>(
         return Ok(own);
     }
     let id_from_name = name.rsplit_once('.').map(|(_, id)| ids::reverse_task_id(id));
-    let direct =
+    let by_id =
         id_from_name.or_else(|| ids::task_id_from_container(name)).as_ref().and_then(by_task_id);
-    let direct = direct.filter(|container| {
+    let by_id = by_id.filter(|container| {
         container.exists() && rights.can_see_containers_on(&container.task.node_id)
     });
     if let Some(found) =
-        direct.filter(|container| container.name() == name || container.id().starts_with(name))
+        by_id.filter(|container| container.name() == name || container.id().starts_with(name))
     {
         return Ok(found);
     }
     // Only generated hostnames match. A hostname from the spec often equals the name of a service or node, which
     // `docker inspect` would then fail to find.
     let slot = name.rsplit_once('-').and_then(|(_, slot)| slot.parse::<u32>().ok());
-    let candidates =
-        slot.into_iter().flat_map(|slot| matching(objects, rights, move |task| task.slot == slot));
+    let candidates = slot
+        .into_iter()
+        .flat_map(|slot| filter_containers(objects, rights, move |task| task.slot == slot));
     let candidates = candidates
         .filter(|container| container.spec.hostname.is_none() && container.hostname() == name);
     if let Some(found) =
@@ -123,8 +124,9 @@ pub fn find<'a>(
     }
     let is_hex = !name.is_empty() && name.bytes().all(|digit| digit.is_ascii_hexdigit());
     let is_short_id = is_hex && ids::task_id_from_container(name).is_none();
-    let found = is_short_id
-        .then(|| matching(objects, rights, |task| ids::container_id_has_prefix(&task.id, name)));
+    let found = is_short_id.then(|| {
+        filter_containers(objects, rights, |task| ids::container_id_has_prefix(&task.id, name))
+    });
     let mut found = found.into_iter().flatten();
     match (found.next(), found.next()) {
         (Some(only), None) => Ok(only),

@@ -29,7 +29,7 @@ pub struct RequestContext {
     pub control: Arc<dyn Control>,
     pub rights: CallerRights,
     /// Minor version of the Docker API that the client uses.
-    pub version: u32,
+    pub api_version: u32,
     /// The object name or ID that matched `{}` in the route's path.
     pub name: String,
     pub request: Request<Incoming>,
@@ -62,7 +62,7 @@ impl RequestContext {
         Some(!matches!(value.as_str(), "" | "0" | "no" | "false" | "none"))
     }
 
-    pub fn is_set(&self, name: &str) -> bool {
+    pub fn is_flag_set(&self, name: &str) -> bool {
         self.bool_param(name).unwrap_or(false)
     }
 

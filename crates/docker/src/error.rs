@@ -23,7 +23,8 @@ impl DockerError {
         Self::new(StatusCode::NOT_FOUND, format!("{kind} {name} not found"))
     }
 
-    /// `docker inspect` recognizes this wording and continues with the next object type.
+    /// Reports an unsupported feature. `docker inspect` tries each object type in turn, and continues with the next
+    /// type only if it recognizes the error, so keep the words "not supported".
     pub fn unsupported(feature: &str, alternative: &str) -> Self {
         Self::new(
             StatusCode::NOT_IMPLEMENTED,

@@ -49,7 +49,8 @@ async fn events(ctx: RequestContext) -> Result<Reply, DockerError> {
         if since_ms.is_some() { changes::past_events(&objects, &ctx.rights) } else { Vec::new() };
     let mut live_streams =
         vec![watch_changes(ctx.engine.mirror.clone(), objects.clone(), ctx.rights.clone())];
-    // Traefik and `docker stats` request only container events, which put no load on the managers.
+    // The event log is opened only if needed. Traefik and `docker stats` request only container events, which come from
+    // the local snapshots and so put no load on the managers.
     if filters.matches_any("type", |kind| kind != "container") {
         let (history, logged) = EventLogReader::open(&ctx, &objects, since_ms).await?;
         past.extend(logged);
@@ -84,7 +85,7 @@ fn watch_changes(
 ) -> EventBatches {
     let next = |(mirror, previous, rights): (ClusterMirror, Arc<ClusterSnapshot>, CallerRights)| async move {
         let objects = mirror.next_snapshot(&previous).await?;
-        let events = changes::between(&previous, &objects, &rights, now_ms());
+        let events = changes::events_between(&previous, &objects, &rights, now_ms());
         Ok(Some((events, (mirror, objects, rights))))
     };
     stream::try_unfold((mirror, previous, rights), next).boxed()

@@ -1,6 +1,7 @@
 //! The `exec` endpoints. A client creates an exec instance, starts it, and finally inspects it for the exit code.
 //!
-//! Unlike in Docker, a process is killed when its client disconnects, and a detached process when this server stops.
+//! Unlike in Docker, a process is killed when its client disconnects. A detached process is killed when this server
+//! stops.
 
 pub mod instances;
 mod relay;
@@ -104,14 +105,14 @@ async fn create(mut ctx: RequestContext) -> Result<Reply, DockerError> {
 async fn start(mut ctx: RequestContext) -> Result<Reply, DockerError> {
     let body: ExecStartBody = ctx.body().await?;
     let exec = ctx.engine.execs.get(&ctx.rights, &ctx.name)?;
-    let container = ids::container_id(&exec.start.target);
+    let container = ids::container_id(&exec.start_request.target);
     containers::find_running(&*ctx.objects().await?, &ctx.rights, &container)?;
     if let Some(size) = terminal_size(body.console_size) {
-        exec.size.send_replace(size);
+        exec.terminal_size.send_replace(size);
     }
     let framing = StreamFraming { is_terminal: body.tty };
     let relay = ExecRelay::claim(exec.clone(), ctx.control.clone(), framing)?;
-    let content_type = framing.content_type(ctx.version);
+    let content_type = framing.content_type(ctx.api_version);
     if body.detach {
         start_detached(relay, &exec).await
     } else if ctx.header("upgrade").is_some() {
@@ -163,7 +164,8 @@ fn start_without_input(relay: ExecRelay, content_type: &'static str) -> Reply {
         Some((Ok::<Bytes, DockerError>(chunk.freeze()), reader))
     });
     let mut reply = reply::stream(content_type, chunks);
-    // HTTP/1.0 disables chunked encoding, because clients may read directly from the connection.
+    // The response uses HTTP/1.0 to disable chunked encoding. Clients may read directly from the connection, and would
+    // take the chunk headers for output.
     *reply.version_mut() = Version::HTTP_10;
     reply
 }
@@ -176,7 +178,7 @@ async fn resize(ctx: RequestContext) -> Result<Reply, DockerError> {
             .ok_or_else(|| DockerError::invalid(format!("invalid parameter {name}: give a number")))
     };
     if let Some(size) = terminal_size([dimension("h")?, dimension("w")?]) {
-        exec.size.send_replace(size);
+        exec.terminal_size.send_replace(size);
     }
     Ok(reply::empty(StatusCode::OK))
 }
@@ -188,9 +190,9 @@ async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
         ExecState::Starting | ExecState::Running => (true, None),
         ExecState::Ended { exit_code, .. } => (false, Some(exit_code)),
     };
-    let start = &exec.start;
+    let start = &exec.start_request;
     // docker-py reads `ExitCode` even while the process is running.
-    Ok(reply::with_nulls(&json!({
+    Ok(reply::ok_with_nulls(&json!({
         "ID": ctx.name,
         "ContainerID": ids::container_id(&start.target),
         "Running": is_running,

@@ -69,8 +69,9 @@ fn kind_name(kind: FileKind) -> &'static str {
     if kind == Secret { "secret" } else { "config" }
 }
 
-/// Returns the time of the last change, which stands in for the object version that files lack.
-fn version(file: &pb::StoredFile) -> u64 {
+/// Returns the value for Docker's `Version.Index`. Files have no such object version, so the time of the last change is
+/// used.
+fn version_index(file: &pb::StoredFile) -> u64 {
     file.updated_at_ms
 }
 
@@ -79,7 +80,7 @@ async fn find(
     ctx: &RequestContext,
     query: &str,
 ) -> Result<pb::StoredFile, DockerError> {
-    let files = ctx.engine.lists.files(kind).await?;
+    let files = ctx.engine.list_cache.files(kind).await?;
     let candidates = files.iter().map(|file| (ids::file_id(kind, file.id), &file.name, file));
     crate::find::find(kind_name(kind), query, candidates).cloned()
 }
@@ -109,7 +110,7 @@ async fn to_json(
     }
     Ok(Some(json!({
         "ID": ids::file_id(kind, file.id),
-        "Version": { "Index": version(&file) },
+        "Version": { "Index": version_index(&file) },
         "CreatedAt": format_time(file.created_at_ms),
         "UpdatedAt": format_time(file.updated_at_ms),
         "Spec": {
@@ -123,7 +124,7 @@ async fn to_json(
 
 async fn list(kind: FileKind, ctx: RequestContext) -> Result<Reply, DockerError> {
     let filters = ctx.filters(&["id", "label", "name", "names"])?;
-    let mut files = Vec::clone(&*ctx.engine.lists.files(kind).await?);
+    let mut files = Vec::clone(&*ctx.engine.list_cache.files(kind).await?);
     files.retain(|file| {
         filters.matches_prefix("id", &ids::file_id(kind, file.id))
             && filters.matches_prefix("name", &file.name)
@@ -163,9 +164,9 @@ async fn create(kind: FileKind, mut ctx: RequestContext) -> Result<Reply, Docker
         template,
     };
     let created = ctx.control.create_file(request).await;
-    ctx.engine.lists.invalidate().await;
+    ctx.engine.list_cache.invalidate().await;
     created?;
-    let files = ctx.engine.lists.files(kind).await?;
+    let files = ctx.engine.list_cache.files(kind).await?;
     let file = files.iter().find(|file| file.name == name);
     let file = file.ok_or_else(|| DockerError::not_found(kind_name(kind), &name))?;
     Ok(reply::created(json!({ "ID": ids::file_id(kind, file.id) })))
@@ -174,9 +175,9 @@ async fn create(kind: FileKind, mut ctx: RequestContext) -> Result<Reply, Docker
 /// Updates only the labels. `docker stack deploy` resends the content every time, and relies on an error if it differs.
 async fn update(kind: FileKind, mut ctx: RequestContext) -> Result<Reply, DockerError> {
     let (expected_version, spec): (u64, FileSpec) = (ctx.object_version()?, ctx.body().await?);
-    ctx.engine.lists.invalidate().await;
+    ctx.engine.list_cache.invalidate().await;
     let file = find(kind, &ctx, &ctx.name).await?;
-    if expected_version != version(&file) {
+    if expected_version != version_index(&file) {
         return Err(DockerError::out_of_sequence());
     }
     let immutable_error = DockerError::invalid(format!(
@@ -190,7 +191,7 @@ async fn update(kind: FileKind, mut ctx: RequestContext) -> Result<Reply, Docker
     let (content, labels) = (spec.content()?, spec.labels);
     let request = pb::LabelFileRequest { kind: kind.into(), name: file.name, labels, content };
     let result = ctx.control.label_file(request).await;
-    ctx.engine.lists.invalidate().await;
+    ctx.engine.list_cache.invalidate().await;
     match result {
         Ok(_) => Ok(reply::empty(StatusCode::OK)),
         Err(failure) if failure.code == Code::Immutable => Err(immutable_error),
@@ -199,11 +200,11 @@ async fn update(kind: FileKind, mut ctx: RequestContext) -> Result<Reply, Docker
 }
 
 async fn remove(kind: FileKind, ctx: RequestContext) -> Result<Reply, DockerError> {
-    ctx.engine.lists.invalidate().await;
+    ctx.engine.list_cache.invalidate().await;
     let name = find(kind, &ctx, &ctx.name).await?.name;
     let request = pb::RemoveFileRequest { kind: kind.into(), name, ..Default::default() };
     let removed = ctx.control.remove_file(request).await;
-    ctx.engine.lists.invalidate().await;
+    ctx.engine.list_cache.invalidate().await;
     removed?;
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }

@@ -9,8 +9,8 @@ const FILE_ID_LENGTH: usize = 25;
 /// Number of leading hex digits of a container ID that encode the task ID.
 const TASK_PREFIX_LENGTH: usize = 16;
 
-/// Converts a task ID to or from its Docker form by reversing it. Docker displays 12 characters, and our IDs for the
-/// tasks of one plan differ only in the 13th.
+/// Converts a task ID to or from its Docker form by reversing it. Docker displays only the first 12 characters, and
+/// tasks that were created together differ only in the 13th, so they would otherwise look identical.
 pub fn reverse_task_id(id: &str) -> String {
     id.chars().rev().collect()
 }
@@ -46,8 +46,8 @@ pub fn task_id_from_container(id: &str) -> Option<String> {
     Some(TaskId(bits.reverse_bits()).to_string())
 }
 
-/// Returns the ID of a secret or config, given `StoredFile.id` or `FileUse.file`. The number is hashed because it is
-/// small, and Docker's users refer to objects by ID prefix.
+/// Returns the ID of a secret or config, given `StoredFile.id` or `FileUse.file`. Docker's users refer to objects by ID
+/// prefix, so the small number is hashed to give each ID a distinct prefix.
 pub fn file_id(kind: FileKind, number: u64) -> String {
     let hash = Sha256::digest(format!("{} {number}", kind.as_str_name()));
     hex::encode(hash).chars().take(FILE_ID_LENGTH).collect()

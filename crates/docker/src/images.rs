@@ -40,9 +40,9 @@ pub struct ClusterImage {
 }
 
 /// Returns the images on the nodes whose containers the caller may see. Nodes that do not respond are skipped.
-pub async fn all(ctx: &RequestContext) -> Result<Vec<ClusterImage>, DockerError> {
+pub async fn visible_images(ctx: &RequestContext) -> Result<Vec<ClusterImage>, DockerError> {
     let Some(node) = ctx.rights.scoped_node() else {
-        return Ok(merge_by_digest(ctx.engine.lists.images().await?.iter()));
+        return Ok(merge_by_digest(ctx.engine.list_cache.images().await?.iter()));
     };
     let request = ListImagesRequest { node: node.to_owned() };
     Ok(merge_by_digest(ctx.control.list_images(request).await?.nodes.iter()))
@@ -54,7 +54,7 @@ pub fn container_counts<'a>(
     rights: &CallerRights,
 ) -> BTreeMap<&'a str, usize> {
     let started = objects.visible_tasks(rights).filter(|task| task.started_at_ms > 0);
-    let specs = started.filter_map(|task| objects.revision(&task.service_id, task.revision));
+    let specs = started.filter_map(|task| objects.task_spec_at(&task.service_id, task.revision));
     let mut counts = BTreeMap::new();
     for container in specs.filter_map(|spec| spec.container.as_ref()) {
         let digest_in_name = container.image.split_once('@').map(|(_, digest)| digest);
@@ -150,7 +150,7 @@ async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
     let filters = ctx.filters(&["dangling", "reference"])?;
     // Clients before API 1.25 send the `reference` filter as the parameter `filter`.
     let (dangling, legacy_filter) = (filters.bool_value("dangling")?, ctx.query_param("filter"));
-    let (images, objects) = (all(&ctx).await?, ctx.objects().await?);
+    let (images, objects) = (visible_images(&ctx).await?, ctx.objects().await?);
     let images = images.iter().filter(|image| {
         let matches_reference = |pattern: &str| {
             image.tags.iter().chain(&image.repositories).any(|name| glob_matches(pattern, name))
@@ -164,7 +164,7 @@ async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
 }
 
 async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
-    let (images, objects) = (all(&ctx).await?, ctx.objects().await?);
+    let (images, objects) = (visible_images(&ctx).await?, ctx.objects().await?);
     let image = find(&images, &ctx.name).ok_or_else(|| {
         DockerError::new(StatusCode::NOT_FOUND, format!("No such image: {}", ctx.name))
     })?;
@@ -189,7 +189,7 @@ async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
         "Config": {
             "Entrypoint": config.entrypoint,
             "Cmd": config.cmd,
-            "Env": config.env.iter().map(|entry| ctx.rights.variable(entry)).collect::<Vec<_>>(),
+            "Env": config.env.iter().map(|entry| ctx.rights.redact_variable(entry)).collect::<Vec<_>>(),
             "User": config.user,
             "WorkingDir": config.working_dir,
             "ExposedPorts": ports,

@@ -12,8 +12,8 @@ use serde_json::Value;
 use crate::error::DockerError;
 
 pub fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, DockerError> {
-    let is_located = Cell::new(false);
-    let field = LenientDeserializer { value, path: String::new(), is_located: &is_located };
+    let error_has_path = Cell::new(false);
+    let field = LenientDeserializer { value, path: String::new(), error_has_path: &error_has_path };
     T::deserialize(field).map_err(|error| DockerError::invalid(error.to_string()))
 }
 
@@ -21,18 +21,22 @@ struct LenientDeserializer<'a> {
     value: &'a Value,
     path: String,
     /// Whether a field has already added its path to the error.
-    is_located: &'a Cell<bool>,
+    error_has_path: &'a Cell<bool>,
 }
 
 impl<'a> LenientDeserializer<'a> {
     fn child(&self, name: &str, value: &'a Value) -> Self {
         let separator = if self.path.is_empty() || name.starts_with('[') { "" } else { "." };
-        Self { value, path: format!("{}{separator}{name}", self.path), is_located: self.is_located }
+        Self {
+            value,
+            path: format!("{}{separator}{name}", self.path),
+            error_has_path: self.error_has_path,
+        }
     }
 
     /// Prefixes the error with this field's path, unless a nested field has already done so.
     fn add_path(&self, error: serde_json::Error) -> serde_json::Error {
-        if self.path.is_empty() || self.is_located.replace(true) {
+        if self.path.is_empty() || self.error_has_path.replace(true) {
             error
         } else {
             serde_json::Error::custom(format!("field {}: {error}", self.path))

@@ -1,8 +1,8 @@
 //! The Docker Engine API, implemented as a translation layer over the cluster API.
 //!
 //! A [`DockerEngine`] serves the connections that `clusterctl docker-api` or a manager passes to it. `server` finds the
-//! `route` of each request, and the route's handler reads the `mirror` or calls [`Control`]. Each handler module
-//! declares its own routes.
+//! `route` of each request, and the route's handler reads the `mirror` (a local cache of the cluster state) or calls
+//! [`Control`]. Each handler module declares its own routes.
 //!
 //! Sockets, certificates and the cluster's business rules do not belong in this crate.
 

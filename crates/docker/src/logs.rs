@@ -38,7 +38,7 @@ const MAX_CACHED_TASKS: usize = 10_000;
 struct LogSource {
     request: LogsRequest,
     framing: StreamFraming,
-    /// `None` for a container, whose lines carry no details.
+    /// The service ID for the `details` prefix of each line. `None` for container logs, which have no such prefix.
     service_id: Option<String>,
 }
 
@@ -59,7 +59,7 @@ async fn service_logs(ctx: RequestContext) -> Result<Reply, DockerError> {
     // A scheduled service has no tasks of its own, so its most recently launched job is used.
     let launched = objects.services.values().filter(|job| job.parent_id == service.id);
     let service = launched.max_by_key(|job| job.created_at_ms).map_or(service, |job| &**job);
-    let spec = objects.revision(&service.id, service.revision);
+    let spec = objects.task_spec_at(&service.id, service.revision);
     let options = spec.and_then(|spec| spec.container.as_ref()?.options.as_ref());
     let source = LogSource {
         request: LogsRequest { service: service.id.clone(), ..Default::default() },
@@ -106,7 +106,7 @@ async fn stream_logs(ctx: RequestContext, source: LogSource) -> Result<Reply, Do
     let until =
         |nanos: u64| LogSearch { until_ms: (nanos / NANOS_PER_MS).max(1), ..Default::default() };
     let request = LogsRequest {
-        follow: ctx.is_set("follow"),
+        follow: ctx.is_flag_set("follow"),
         // As in Docker, any value that is not a number, such as `all`, selects all lines.
         tail: ctx.query_param("tail").and_then(|tail| tail.parse().ok()),
         since_ms: options.since_nanos / NANOS_PER_MS,
@@ -121,12 +121,12 @@ async fn stream_logs(ctx: RequestContext, source: LogSource) -> Result<Reply, Do
     });
     let writer = LogWriter { lines, options, framing, details };
     let frames = stream::unfold(LogStreamState::Streaming(Box::new(writer)), LogStreamState::next);
-    Ok(reply::stream(framing.content_type(ctx.version), frames))
+    Ok(reply::stream(framing.content_type(ctx.api_version), frames))
 }
 
 impl LogRequestOptions {
     fn from_request(ctx: &RequestContext) -> Result<Self, DockerError> {
-        let (stdout, stderr) = (ctx.is_set("stdout"), ctx.is_set("stderr"));
+        let (stdout, stderr) = (ctx.is_flag_set("stdout"), ctx.is_flag_set("stderr"));
         if !stdout && !stderr {
             return Err(DockerError::invalid(
                 "you must choose at least one stream: stdout=1 or stderr=1",
@@ -135,8 +135,8 @@ impl LogRequestOptions {
         Ok(Self {
             stdout,
             stderr,
-            timestamps: ctx.is_set("timestamps"),
-            details: ctx.is_set("details"),
+            timestamps: ctx.is_flag_set("timestamps"),
+            details: ctx.is_flag_set("details"),
             since_nanos: ctx.timestamp_param("since")?.unwrap_or(0),
             until_nanos: ctx.timestamp_param("until")?.filter(|nanos| *nanos > 0),
         })
@@ -167,10 +167,12 @@ struct TaskDetails {
 }
 
 impl TaskDetails {
-    async fn for_line(&mut self, line: &LogLine) -> &str {
+    async fn details_for_line(&mut self, line: &LogLine) -> &str {
         if !self.cache.contains_key(&line.task_id) {
             // Wait until the mirror has the task: the client will inspect it, and aborts if it is not found.
-            self.mirror.wait_until(|objects| objects.tasks.contains_key(&line.task_id)).await;
+            self.mirror
+                .wait_until_visible(|objects| objects.tasks.contains_key(&line.task_id))
+                .await;
             let objects = self.mirror.objects().await.unwrap_or_default();
             let node_id = objects.tasks.get(&line.task_id).map_or("", |task| &task.node_id);
             let details = format!(
@@ -199,7 +201,7 @@ impl LogWriter {
         while let Some(line) = self.lines.next().await? {
             let Some(channel) = self.options.channel(&line) else { continue };
             let details = match &mut self.details {
-                Some(details) => details.for_line(&line).await,
+                Some(details) => details.details_for_line(&line).await,
                 None => "",
             };
             let prefix = self.options.prefix(&line, details);

@@ -57,7 +57,7 @@ impl ClusterMirror {
 
     /// Waits until a write is visible in the mirror, so that the client reads its own write. Errors are ignored,
     /// because the write has already succeeded.
-    pub async fn wait_until(&self, is_visible: impl Fn(&ClusterSnapshot) -> bool) {
+    pub async fn wait_until_visible(&self, is_visible: impl Fn(&ClusterSnapshot) -> bool) {
         let _ = self.wait_for_snapshot(WRITE_VISIBILITY_TIMEOUT, is_visible).await;
     }
 

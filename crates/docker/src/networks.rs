@@ -27,8 +27,8 @@ routes! {
     DELETE "/networks/{}" Manage => remove;
 }
 
-/// ID of the `ingress` network. No task is attached to it, because published ports need no network here, but clients
-/// look it up in order to exclude it.
+/// ID of the `ingress` network. No task is attached to it, because published ports need no network in this cluster. It
+/// is listed anyway, because clients look up its ID in order to skip it among a service's networks.
 pub const INGRESS_ID: &str = "1ngress000000000000000000";
 pub const HOST_ID: &str = "f001000000000000000000000000000000000000000000000000000000000000";
 pub const NONE_ID: &str = "f002000000000000000000000000000000000000000000000000000000000000";
@@ -78,7 +78,7 @@ fn scope(network: &pb::Network) -> &'static str {
     if driver(network) == "overlay" { "swarm" } else { "local" }
 }
 
-fn is_permanent(network: &pb::Network) -> bool {
+fn is_builtin(network: &pb::Network) -> bool {
     network.name == cluster_model::network::DEFAULT_NETWORK
         || PREDEFINED.iter().any(|(id, ..)| *id == network.id)
 }
@@ -113,7 +113,7 @@ fn to_json(network: &pb::Network) -> Value {
 }
 
 fn matches_filters(network: &pb::Network, filters: &QueryFilters, dangling: Option<bool>) -> bool {
-    let is_dangling = network.services.is_empty() && !is_permanent(network);
+    let is_dangling = network.services.is_empty() && !is_builtin(network);
     filters.matches_substring("name", &network.name)
         && filters.matches_substring("id", &network.id)
         && filters.matches_labels("label", &network.labels)
@@ -127,14 +127,14 @@ fn matches_filters(network: &pb::Network, filters: &QueryFilters, dangling: Opti
 async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
     let filters = ctx.filters(&["dangling", "driver", "id", "label", "name", "scope", "type"])?;
     let dangling = filters.bool_value("dangling")?;
-    let networks = ctx.engine.lists.networks().await?;
+    let networks = ctx.engine.list_cache.networks().await?;
     let predefined = predefined(&networks);
     let all = networks.iter().chain(&predefined);
     Ok(reply::list(all.filter(|network| matches_filters(network, &filters, dangling)).map(to_json)))
 }
 
 async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
-    let network = find(&ctx.engine.lists.networks().await?, &ctx.name)?;
+    let network = find(&ctx.engine.list_cache.networks().await?, &ctx.name)?;
     let mut rendered = to_json(&network);
     match ctx.query_param("scope").as_deref() {
         // For `service create --network host`, the CLI looks among the swarm's networks.
@@ -156,7 +156,7 @@ async fn create(mut ctx: RequestContext) -> Result<Reply, DockerError> {
     let (request, mut warnings) = spec.into_request()?;
     let name = request.name.clone();
     let created = ctx.control.create_network(request).await;
-    ctx.engine.lists.invalidate().await;
+    ctx.engine.list_cache.invalidate().await;
     let created = created.map_err(|failure| match failure.code {
         // Scripts match on this message.
         Code::NameTaken => DockerError::new(
@@ -172,9 +172,9 @@ async fn create(mut ctx: RequestContext) -> Result<Reply, DockerError> {
 /// Removes a network, retrying while only stopping tasks use it. `docker stack rm` removes a network immediately after
 /// its services, whose tasks hold the network until they have stopped.
 async fn remove(ctx: RequestContext) -> Result<Reply, DockerError> {
-    ctx.engine.lists.invalidate().await;
-    let network = find(&ctx.engine.lists.networks().await?, &ctx.name)?;
-    if is_permanent(&network) {
+    ctx.engine.list_cache.invalidate().await;
+    let network = find(&ctx.engine.list_cache.networks().await?, &ctx.name)?;
+    if is_builtin(&network) {
         let message = format!("{} is a pre-defined network and cannot be removed", network.name);
         return Err(DockerError::new(StatusCode::FORBIDDEN, message));
     }
@@ -188,7 +188,7 @@ async fn remove(ctx: RequestContext) -> Result<Reply, DockerError> {
         let removed = ctx.control.remove_network(request).await;
         let is_in_use = removed.as_ref().is_err_and(|failure| failure.code == Code::NetworkInUse);
         if !is_in_use || has_services || Instant::now() >= deadline {
-            ctx.engine.lists.invalidate().await;
+            ctx.engine.list_cache.invalidate().await;
             removed?;
             return Ok(reply::empty(StatusCode::NO_CONTENT));
         }

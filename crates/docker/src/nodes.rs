@@ -33,11 +33,11 @@ struct NodeUpdateBody {
     availability: String,
 }
 
-pub fn all<'a>(
+pub fn swarm_nodes<'a>(
     objects: &'a ClusterSnapshot,
     cluster: &'a pb::GetClusterResponse,
 ) -> Vec<SwarmNode<'a>> {
-    swarm_node::all(objects.workers.values().map(|worker| &**worker), &cluster.managers)
+    swarm_node::pair_by_address(objects.workers.values().map(|worker| &**worker), &cluster.managers)
 }
 
 /// Returns the node that is presented to the caller as the local Docker host.
@@ -56,7 +56,7 @@ pub fn local_node<'a>(nodes: &[SwarmNode<'a>], rights: &CallerRights) -> Option<
 }
 
 /// Finds a node. Lookup by worker ID avoids scanning all nodes, because Traefik does it for every task.
-pub fn look_up<'a>(
+pub fn resolve_node<'a>(
     objects: &'a ClusterSnapshot,
     cluster: &'a pb::GetClusterResponse,
     query: &str,
@@ -65,7 +65,7 @@ pub fn look_up<'a>(
         Some(worker) if !swarm_node::has_colocated_manager(worker, &cluster.managers) => {
             Ok(SwarmNode::Worker(worker))
         }
-        _ => find(&all(objects, cluster), query),
+        _ => find(&swarm_nodes(objects, cluster), query),
     }
 }
 
@@ -98,8 +98,8 @@ async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
             )));
         }
     }
-    let (objects, cluster) = (ctx.objects().await?, ctx.engine.lists.cluster().await?);
-    let nodes = all(&objects, &cluster).into_iter().filter(|node| {
+    let (objects, cluster) = (ctx.objects().await?, ctx.engine.list_cache.cluster().await?);
+    let nodes = swarm_nodes(&objects, &cluster).into_iter().filter(|node| {
         filters.matches_prefix("id", node.id())
             && filters.matches_prefix("name", node.name())
             && filters.matches_exact("role", node.role())
@@ -111,11 +111,11 @@ async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
 }
 
 async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
-    let (objects, cluster) = (ctx.objects().await?, ctx.engine.lists.cluster().await?);
-    let node = look_up(&objects, &cluster, &ctx.name)?;
+    let (objects, cluster) = (ctx.objects().await?, ctx.engine.list_cache.cluster().await?);
+    let node = resolve_node(&objects, &cluster, &ctx.name)?;
     let mut rendered = node.to_json(&cluster);
-    // A task's socket behaves like a manager's, and `/info` reports that. Portainer's agent then reads this field of
-    // its own node, and crashes if it is missing.
+    // `/info` reports every task's node as a manager, because a task's socket serves the manager endpoints. Portainer's
+    // agent therefore reads `ManagerStatus` of its own node, and crashes if the field is missing.
     if node.manager().is_none() && ctx.rights.node_id.as_deref() == Some(node.id()) {
         let leader = cluster.managers.iter().find(|manager| manager.leader);
         let address = leader.map_or("", |leader| &leader.address);
@@ -126,16 +126,16 @@ async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
 
 async fn update(mut ctx: RequestContext) -> Result<Reply, DockerError> {
     let (version, spec): (u64, NodeUpdateBody) = (ctx.object_version()?, ctx.body().await?);
-    let (objects, cluster) = (ctx.objects().await?, ctx.engine.lists.cluster().await?);
+    let (objects, cluster) = (ctx.objects().await?, ctx.engine.list_cache.cluster().await?);
     if let Some(request) =
-        build_update_request(look_up(&objects, &cluster, &ctx.name)?, version, spec)?
+        build_update_request(resolve_node(&objects, &cluster, &ctx.name)?, version, spec)?
     {
         let id = request.id.clone();
         let version = ctx.control.update_node(request).await?.version;
         let is_visible = |snapshot: &ClusterSnapshot| {
             snapshot.workers.get(&id).is_none_or(|worker| worker.version >= version)
         };
-        ctx.engine.mirror.wait_until(is_visible).await;
+        ctx.engine.mirror.wait_until_visible(is_visible).await;
     }
     Ok(reply::empty(StatusCode::OK))
 }
@@ -189,9 +189,9 @@ fn build_update_request(
 }
 
 async fn remove(ctx: RequestContext) -> Result<Reply, DockerError> {
-    ctx.engine.lists.invalidate().await;
-    let (objects, cluster) = (ctx.objects().await?, ctx.engine.lists.cluster().await?);
-    let node = look_up(&objects, &cluster, &ctx.name)?;
+    ctx.engine.list_cache.invalidate().await;
+    let (objects, cluster) = (ctx.objects().await?, ctx.engine.list_cache.cluster().await?);
+    let node = resolve_node(&objects, &cluster, &ctx.name)?;
     // As in Swarm, a manager cannot be removed, even with `force`.
     if let Some(manager) = node.manager() {
         return Err(DockerError::invalid(format!(
@@ -200,9 +200,9 @@ async fn remove(ctx: RequestContext) -> Result<Reply, DockerError> {
             manager.name
         )));
     }
-    let request = pb::RemoveNodeRequest { node: node.id().into(), force: ctx.is_set("force") };
+    let request = pb::RemoveNodeRequest { node: node.id().into(), force: ctx.is_flag_set("force") };
     let id = ctx.control.remove_node(request).await?.id;
-    ctx.engine.mirror.wait_until(|snapshot| !snapshot.workers.contains_key(&id)).await;
+    ctx.engine.mirror.wait_until_visible(|snapshot| !snapshot.workers.contains_key(&id)).await;
     Ok(reply::empty(StatusCode::OK))
 }
 
@@ -217,7 +217,7 @@ mod tests {
         let worker = |name: &str| Node { id: name.into(), name: name.into(), ..Default::default() };
         let manager = |name: &str| pb::ManagerStatus { name: name.into(), ..Default::default() };
         let (a, z, m1, m2) = (worker("a"), worker("z"), manager("m1"), manager("m2"));
-        let nodes = [SwarmNode::Worker(&a), SwarmNode::Manager(&m1), SwarmNode::Both(&z, &m2)];
+        let nodes = [SwarmNode::Worker(&a), SwarmNode::Manager(&m1), SwarmNode::Colocated(&z, &m2)];
         let task_rights = CallerRights { node_id: Some("a".into()), ..CallerRights::UNRESTRICTED };
         assert_eq!(local_node(&nodes, &task_rights).unwrap().name(), "a");
         assert_eq!(local_node(&nodes, &CallerRights::UNRESTRICTED).unwrap().name(), "z");

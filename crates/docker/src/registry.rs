@@ -101,8 +101,8 @@ pub async fn store_login(ctx: &RequestContext, image: &str) -> Result<(), Docker
     Ok(())
 }
 
-/// Resolves an image's tag to a digest. An image that was loaded from an archive has the same digest on the workers, so
-/// it still runs when a client pins that digest.
+/// Resolves an image's tag to a digest, which the client then pins in the service spec. This also works for an image
+/// that was loaded from an archive, because the workers store it under the same digest.
 async fn distribution(ctx: RequestContext) -> Result<Reply, DockerError> {
     let image = ctx.name.clone();
     if let Err(reason) = image_name::parse(&image) {
@@ -124,8 +124,9 @@ async fn distribution(ctx: RequestContext) -> Result<Reply, DockerError> {
     Ok(reply::ok(json!({ "Descriptor": { "digest": resolved.digest }, "Platforms": [] })))
 }
 
-/// Accepts any login that has a password or token. `docker login` saves credentials on the client only if this request
-/// succeeds, and `--with-registry-auth` needs them there. Nothing is stored here, and only a pull could verify them.
+/// Accepts any login that has a password or token, without storing or verifying it: only a pull could verify it. The
+/// request must succeed, because only then does `docker login` save the credentials on the client, where
+/// `--with-registry-auth` reads them.
 async fn auth(mut ctx: RequestContext) -> Result<Reply, DockerError> {
     if ctx.body::<AuthConfig>().await?.credentials().is_none() {
         return Err(DockerError::new(

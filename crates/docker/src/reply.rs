@@ -27,7 +27,7 @@ pub fn ok(value: Value) -> Reply {
 }
 
 /// Returns JSON that keeps its `null` fields, for the few fields that clients expect even without a value.
-pub fn with_nulls(value: &Value) -> Reply {
+pub fn ok_with_nulls(value: &Value) -> Reply {
     with_content_type(buffered(StatusCode::OK, format!("{value}\n").into()), JSON)
 }
 

@@ -11,8 +11,8 @@ use crate::reply::Reply;
 
 pub struct ApiRoute {
     pub method: Method,
-    /// Path pattern with at most one `{}`, which matches a name. As in Docker, names may contain slashes, so the
-    /// longest pattern wins.
+    /// Path pattern with at most one `{}`, which matches a name. As in Docker, names may contain slashes, so several
+    /// patterns can match one path. The longest pattern wins.
     pub path: &'static str,
     pub required_scope: AccessScope,
     pub handler: fn(RequestContext) -> BoxFuture<'static, Result<Reply, DockerError>>,

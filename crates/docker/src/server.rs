@@ -48,11 +48,17 @@ impl DockerEngine {
     pub fn new(control: Arc<dyn Control>) -> Self {
         let (mirror, lists) = (ClusterMirror::new(control.clone()), ListCache::new(control));
         let (image_configs, execs, usage_counters) = Default::default();
-        Self(Arc::new(EngineState { mirror, lists, image_configs, execs, usage_counters }))
+        Self(Arc::new(EngineState {
+            mirror,
+            list_cache: lists,
+            image_configs,
+            execs,
+            usage_counters,
+        }))
     }
 
     /// Serves a user's connection, with full access.
-    pub async fn serve(&self, connection: impl ClientStream, caller: CallerContext) {
+    pub async fn serve_user(&self, connection: impl ClientStream, caller: CallerContext) {
         let Ok(connection) = quotes::encode_request_line(connection).await else { return };
         self.serve_http(http1::Builder::new(), connection, caller, None).await;
     }
@@ -111,7 +117,7 @@ async fn handle_request(
         engine,
         control,
         rights: CallerRights::UNRESTRICTED,
-        version,
+        api_version: version,
         name,
         request,
     };

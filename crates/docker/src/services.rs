@@ -24,13 +24,14 @@ routes! {
     DELETE "/services/{}" Manage => remove;
 }
 
-/// From this minor API version on, clients resolve tags themselves, so a tag without a digest must stay unpinned.
+/// From this minor API version on, clients resolve tags to digests themselves. A tag that such a client sends without a
+/// digest is meant to stay unpinned, so the managers must not resolve it.
 const CLIENT_PINNING_MIN_VERSION: u32 = 30;
 
 async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
     let filters = ctx.filters(&["id", "label", "mode", "name", "runtime"])?;
-    let (objects, networks) = (ctx.objects().await?, ctx.engine.lists.networks().await?);
-    let include_status = ctx.is_set("status");
+    let (objects, networks) = (ctx.objects().await?, ctx.engine.list_cache.networks().await?);
+    let include_status = ctx.is_flag_set("status");
     let matching = objects.services.values().filter(|service| {
         service.spec.as_ref().is_some_and(|spec| {
             filters.matches_prefix("id", &service.id)
@@ -45,9 +46,9 @@ async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
     Ok(reply::chunked_list(matching, move |services| {
         let view = ServiceRenderer { objects: &objects, networks: &networks, rights: &rights };
         let render = |service: &Service| {
-            let mut rendered = view.service(service, false);
+            let mut rendered = view.render(service, false);
             if include_status {
-                rendered["ServiceStatus"] = view::status(service);
+                rendered["ServiceStatus"] = view::task_counts_json(service);
             }
             rendered
         };
@@ -56,9 +57,9 @@ async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
 }
 
 async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
-    let (objects, networks) = (ctx.objects().await?, ctx.engine.lists.networks().await?);
+    let (objects, networks) = (ctx.objects().await?, ctx.engine.list_cache.networks().await?);
     let view = ServiceRenderer { objects: &objects, networks: &networks, rights: &ctx.rights };
-    Ok(reply::ok(view.service(objects.find_service(&ctx.name)?, ctx.is_set("insertDefaults"))))
+    Ok(reply::ok(view.render(objects.find_service(&ctx.name)?, ctx.is_flag_set("insertDefaults"))))
 }
 
 /// Calls `translate` with freshly fetched networks, secrets and configs.
@@ -66,7 +67,7 @@ async fn with_referenced_objects<T>(
     ctx: &RequestContext,
     translate: impl FnOnce(&ReferencedObjects<'_>) -> Result<T, DockerError>,
 ) -> Result<T, DockerError> {
-    let lists = &ctx.engine.lists;
+    let lists = &ctx.engine.list_cache;
     lists.invalidate().await;
     let (networks, secrets, configs) = futures::try_join!(
         lists.networks(),
@@ -84,12 +85,12 @@ async fn create(mut ctx: RequestContext) -> Result<Reply, DockerError> {
     let mut prepared = with_referenced_objects(&ctx, |refs| spec::create(sent, refs)).await?;
     prepare_image(&ctx, &mut prepared, None).await?;
     let PreparedSpec { spec, mut warnings, .. } = prepared;
-    let keep_tag = ctx.version >= CLIENT_PINNING_MIN_VERSION;
+    let keep_tag = ctx.api_version >= CLIENT_PINNING_MIN_VERSION;
     let request = pb::CreateServiceRequest { spec: Some(spec), keep_tag, ..Default::default() };
     let created = ctx.control.create_service(request).await.map_err(spec::to_docker_error)?;
-    ctx.engine.mirror.wait_until(|objects| objects.index >= created.version).await;
+    ctx.engine.mirror.wait_until_visible(|objects| objects.index >= created.version).await;
     warnings.extend(created.warnings);
-    warnings.extend(warnings::after_write(&ctx, &created.id).await);
+    warnings.extend(warnings::for_service(&ctx, &created.id).await);
     Ok(reply::created(json!({ "ID": created.id, "Warnings": warnings })))
 }
 
@@ -98,8 +99,9 @@ fn generate_name() -> String {
     format!("service-{:08x}", RandomState::new().hash_one(()) >> 32)
 }
 
-/// Stores the request's registry credentials, and splits a new image of the form `NAME:TAG@DIGEST` if its tag currently
-/// resolves to that digest. With the digest in the name, deploy hooks could never resolve the tag again.
+/// Stores the request's registry credentials. If the image is new, has the form `NAME:TAG@DIGEST`, and its tag
+/// currently resolves to that digest, the digest is moved to a separate field. With the digest in the name, deploy
+/// hooks could never resolve the tag again.
 async fn prepare_image(
     ctx: &RequestContext,
     prepared: &mut PreparedSpec,
@@ -109,7 +111,7 @@ async fn prepare_image(
     let before =
         before.and_then(|service| service.spec.as_ref()?.task.as_ref()?.container.as_ref());
     let is_new = before.is_none_or(|container| container.image != prepared.image());
-    let Some((name, digest)) = prepared.pinned_tag().filter(|_| is_new) else { return Ok(()) };
+    let Some((name, digest)) = prepared.name_and_digest().filter(|_| is_new) else { return Ok(()) };
     let request = pb::ResolveImageRequest { image: name.to_owned(), credentials: None };
     if ctx.control.resolve_image(request).await.is_ok_and(|resolved| resolved.digest == digest) {
         prepared.split_off_digest();
@@ -141,7 +143,7 @@ async fn update(mut ctx: RequestContext) -> Result<Reply, DockerError> {
         None | Some("none") => {
             let sent: Spec = crate::lenient::from_value(&body?)?;
             let mut prepared = with_referenced_objects(&ctx, |refs| {
-                spec::update(sent, &service, ctx.version, refs)
+                spec::update(sent, &service, ctx.api_version, refs)
             })
             .await?;
             prepare_image(&ctx, &mut prepared, Some(&service)).await?;
@@ -174,24 +176,24 @@ async fn submit_update(
         version: service.version,
         spec: Some(spec),
         look_up_tag: resolve_tag,
-        keep_tag: ctx.version >= CLIENT_PINNING_MIN_VERSION && !resolve_tag,
+        keep_tag: ctx.api_version >= CLIENT_PINNING_MIN_VERSION && !resolve_tag,
         ..Default::default()
     };
     let updated = ctx.control.update_service(request).await.map_err(spec::to_docker_error)?;
-    ctx.engine.mirror.wait_until(|objects| objects.index >= updated.version).await;
+    ctx.engine.mirror.wait_until_visible(|objects| objects.index >= updated.version).await;
     warnings.extend(updated.warnings);
-    warnings.extend(warnings::after_write(ctx, &service.id).await);
+    warnings.extend(warnings::for_service(ctx, &service.id).await);
     Ok(warnings)
 }
 
 /// Restores the previous spec. This takes two writes if the last update changed both the task spec and other fields.
 async fn roll_back(ctx: &RequestContext, original: &Service) -> Result<Vec<String>, DockerError> {
-    let (objects, networks) = (ctx.objects().await?, ctx.engine.lists.networks().await?);
+    let (objects, networks) = (ctx.objects().await?, ctx.engine.list_cache.networks().await?);
     let current = spec::to_docker_spec(original, &networks);
     let Some(previous) = spec::previous_spec(
         original,
         &current,
-        objects.revision(&original.id, original.previous),
+        objects.task_spec_at(&original.id, original.previous),
         &networks,
     ) else {
         return Err(DockerError::invalid(format!(
@@ -207,7 +209,7 @@ async fn roll_back(ctx: &RequestContext, original: &Service) -> Result<Vec<Strin
             to: 0,
         };
         let version = ctx.control.roll_back_service(request).await?.version;
-        ctx.engine.mirror.wait_until(|objects| objects.index >= version).await;
+        ctx.engine.mirror.wait_until_visible(|objects| objects.index >= version).await;
         service = fetch_service(ctx, &original.id).await?;
         // A concurrent update has changed the service since the rollback, and takes precedence.
         if service.version != version {
@@ -228,8 +230,8 @@ async fn remove(ctx: RequestContext) -> Result<Reply, DockerError> {
     let id = ctx.objects().await?.find_service(&ctx.name)?.id.clone();
     let request = pb::RemoveServiceRequest { service: id.clone(), version: None };
     ctx.control.remove_service(request).await?;
-    ctx.engine.mirror.wait_until(|objects| !objects.services.contains_key(&id)).await;
-    // Networks and files list the services that use them.
-    ctx.engine.lists.invalidate().await;
+    ctx.engine.mirror.wait_until_visible(|objects| !objects.services.contains_key(&id)).await;
+    // Cached networks, secrets and configs list the services that use them, so they are now stale.
+    ctx.engine.list_cache.invalidate().await;
     Ok(reply::empty(StatusCode::OK))
 }

@@ -8,7 +8,7 @@ use crate::mirror::ClusterMirror;
 
 pub struct EngineState {
     pub mirror: ClusterMirror,
-    pub lists: ListCache,
+    pub list_cache: ListCache,
     pub image_configs: ImageConfigCache,
     pub execs: ExecStore,
     pub usage_counters: UsageCounterStore,

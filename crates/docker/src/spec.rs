@@ -64,7 +64,7 @@ pub fn redact(task: &mut Task, rights: &CallerRights) {
     }
     let Some(container) = &mut task.container_spec else { return };
     container.secrets.clear();
-    container.env.iter_mut().for_each(|variable| *variable = rights.variable(variable));
+    container.env.iter_mut().for_each(|variable| *variable = rights.redact_variable(variable));
     let volumes = container.mounts.iter_mut().filter_map(|mount| mount.volume_options.as_mut());
     let drivers =
         volumes.filter_map(|options| options.driver_config.as_mut()).chain(&mut task.log_driver);
@@ -83,8 +83,8 @@ pub fn to_docker_spec(service: &pb::Service, networks: &[Network]) -> Spec {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let mut current =
         task.map(|task| spec_for_revision(service, task, networks)).unwrap_or_default();
-    // A rollback does not restore labels. Without this correction, the next deploy of the same file would keep the
-    // older image.
+    // A rollback does not restore labels, so `STACK_IMAGE_LABEL` still names the newer image. Report the running image
+    // instead. Otherwise the next deploy of the same file would match the label, and keep the older image.
     if service.rollout.as_ref().is_some_and(|rollout| rollout.is(RolloutKind::Rollback))
         && let Some(label_image) = current.labels.get_mut(STACK_IMAGE_LABEL)
         && let Some(container) = &current.task_template.container_spec
@@ -143,8 +143,9 @@ pub fn previous_spec(
 
 /// Whether the last update only scaled the service, while the rollout of an earlier update was paused.
 ///
-/// Swarm discards such a rollout. Docker's CLI therefore interprets a pause as a failure of its own command, and waits
-/// until all tasks are up to date. Repeating the failed update does not count as scaling, and still fails.
+/// Swarm discards a paused rollout when a service is scaled, but we keep it. If it were reported, Docker's CLI would
+/// take the pause for a failure of its own scale command, and would wait until all tasks are up to date. Repeating the
+/// failed update does not count as scaling, and still fails.
 pub fn was_scaled_while_paused(service: &pb::Service) -> bool {
     let was_paused =
         |rollout: &pb::Rollout| is_paused(rollout) && rollout.since_ms < service.updated_at_ms;
@@ -160,8 +161,8 @@ fn is_paused(rollout: &pb::Rollout) -> bool {
     !rollout.is_any(&[RolloutState::Running, RolloutState::Completed])
 }
 
-/// Formats an address with the prefix length of its subnet. A single address without a prefix length makes Prometheus
-/// drop all targets.
+/// Formats an address with the prefix length of its subnet. Prometheus drops all targets if even one address lacks a
+/// prefix length.
 pub fn cidr(address: &pb::NetworkAddress, networks: &[Network]) -> String {
     let network = networks.iter().find(|network| network.id == address.network_id);
     let subnets = network.into_iter().flat_map(|network| &network.subnets);

@@ -93,10 +93,10 @@ async fn version(_: RequestContext) -> Result<Reply, DockerError> {
 }
 
 async fn info(ctx: RequestContext) -> Result<Reply, DockerError> {
-    let (objects, cluster) = (ctx.objects().await?, ctx.engine.lists.cluster().await?);
-    let mut info = summary::info(&objects, &cluster, &ctx.rights, crate::time::now_ms());
+    let (objects, cluster) = (ctx.objects().await?, ctx.engine.list_cache.cluster().await?);
+    let mut info = summary::info_json(&objects, &cluster, &ctx.rights, crate::time::now_ms());
     if objects.workers.len() <= MAX_WORKERS_FOR_IMAGE_COUNT
-        && let Ok(Ok(images)) = timeout(IMAGE_COUNT_TIMEOUT, images::all(&ctx)).await
+        && let Ok(Ok(images)) = timeout(IMAGE_COUNT_TIMEOUT, images::visible_images(&ctx)).await
     {
         info["Images"] = images.len().into();
     }
@@ -104,7 +104,7 @@ async fn info(ctx: RequestContext) -> Result<Reply, DockerError> {
 }
 
 async fn swarm(ctx: RequestContext) -> Result<Reply, DockerError> {
-    let mut swarm = summary::swarm(&*ctx.engine.lists.cluster().await?);
+    let mut swarm = summary::swarm_json(&*ctx.engine.list_cache.cluster().await?);
     // `docker swarm join-token` prints these values verbatim.
     let hint = |role| format!("(not supported: use clusterctl cluster token {role})");
     swarm["JoinTokens"] = json!({ "Worker": hint("worker"), "Manager": hint("manager") });
@@ -118,15 +118,17 @@ async fn list_plugins(_: RequestContext) -> Result<Reply, DockerError> {
 /// Handles `docker system df`, for which the workers measure their volumes.
 async fn disk_usage(ctx: RequestContext) -> Result<Reply, DockerError> {
     let request = pb::ListVolumesRequest { stale: false, measured: true };
-    let (images, volumes) = tokio::join!(images::all(&ctx), ctx.control.list_volumes(request));
+    let (images, volumes) =
+        tokio::join!(images::visible_images(&ctx), ctx.control.list_volumes(request));
     let (images, volumes, objects) = (images?, volumes?.volumes, ctx.objects().await?);
     let counts = images::container_counts(&objects, &ctx.rights);
     let volumes = volumes.iter().map(|volume| volumes::to_json_with_usage(volume, &ctx.rights));
-    let (networks, now_ms) = (ctx.engine.lists.networks().await?, crate::time::now_ms());
+    let (networks, now_ms) = (ctx.engine.list_cache.networks().await?, crate::time::now_ms());
     let containers = containers::all(&objects, &ctx.rights).collect();
     let objects = ctx.with_image_configs(&objects, containers).await;
     let containers = containers::all(&objects, &ctx.rights);
-    let containers = containers.map(|container| containers::summary(&container, &networks, now_ms));
+    let containers =
+        containers.map(|container| containers::summary_json(&container, &networks, now_ms));
     Ok(reply::ok(json!({
         "LayersSize": images.iter().map(|image| image.size_bytes).sum::<u64>(),
         "Images": images.iter().map(|image| image.to_summary_json(&counts)).collect::<Value>(),

@@ -52,16 +52,16 @@ async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
     }
     let objects = ctx.objects().await?;
     let nodes = node_ids(&ctx, &objects, filters.values("node")).await?;
-    let networks = ctx.engine.lists.networks().await?;
+    let networks = ctx.engine.list_cache.networks().await?;
     let ids: Vec<_> = select(&objects, &filters, &nodes)?
         .iter()
         .map(|container| container.task.id.clone())
         .collect();
     let rights = ctx.rights;
     Ok(reply::chunked_list(ids, move |ids| {
-        let mut views = TaskRenderer::new(&networks, &rights);
+        let mut renderer = TaskRenderer::new(&networks, &rights);
         ids.iter()
-            .map(|id| views.render(&TaskContainer::new(&objects, &objects.tasks[id])))
+            .map(|id| renderer.render(&TaskContainer::new(&objects, &objects.tasks[id])))
             .collect()
     }))
 }
@@ -69,7 +69,7 @@ async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
 async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
     let objects = ctx.objects().await?;
     let task = find(&objects, &ctx.name)?;
-    let networks = ctx.engine.lists.networks().await?;
+    let networks = ctx.engine.list_cache.networks().await?;
     Ok(reply::ok(
         TaskRenderer::new(&networks, &ctx.rights).render(&TaskContainer::new(&objects, task)),
     ))
@@ -96,10 +96,10 @@ async fn node_ids(
     if queries.is_empty() {
         return Ok(BTreeSet::new());
     }
-    let cluster = ctx.engine.lists.cluster().await?;
+    let cluster = ctx.engine.list_cache.cluster().await?;
     queries
         .iter()
-        .map(|query| Ok(nodes::look_up(objects, &cluster, query)?.id().to_owned()))
+        .map(|query| Ok(nodes::resolve_node(objects, &cluster, query)?.id().to_owned()))
         .collect()
 }
 
@@ -112,8 +112,8 @@ fn select<'a>(
     let services: BTreeSet<&String> = services.collect::<Result<_, DockerError>>()?;
     let tasks: Vec<&Task> = match services.is_empty() {
         true if nodes.is_empty() => objects.tasks.values().map(|task| &**task).collect(),
-        true => nodes.iter().flat_map(|id| objects.tasks_on(id)).collect(),
-        false => services.iter().flat_map(|id| objects.tasks_of(id)).collect(),
+        true => nodes.iter().flat_map(|id| objects.tasks_on_node(id)).collect(),
+        false => services.iter().flat_map(|id| objects.tasks_of_service(id)).collect(),
     };
     let only_up_to_date = !filters.values("_up-to-date").is_empty();
     let mut up_to_date_cache = HashMap::new();
@@ -151,14 +151,15 @@ fn select<'a>(
         .collect())
 }
 
-/// Whether a task of `revision` counts as up to date. A placement-only change does not replace tasks that still satisfy
-/// it, so comparing only revision numbers would make clients wait forever.
+/// Whether a task of `revision` counts as up to date. An update that changes only placement keeps the old tasks that
+/// satisfy the new placement. Their revision number stays old, so comparing only numbers would make clients wait
+/// forever.
 fn is_up_to_date(objects: &ClusterSnapshot, service: &Service, revision: u32) -> bool {
     let mode = service.spec.as_ref().map(|spec| spec.mode());
     if revision == service.revision || matches!(mode, Some(Mode::ReplicatedJob | Mode::GlobalJob)) {
         return revision == service.revision;
     }
-    let spec = |number| task_spec_from_pb(objects.revision(&service.id, number)?.clone()).ok();
+    let spec = |number| task_spec_from_pb(objects.task_spec_at(&service.id, number)?.clone()).ok();
     spec(revision)
         .zip(spec(service.revision))
         .is_some_and(|(old, new)| old.eq_ignoring_placement(&new))

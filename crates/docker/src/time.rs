@@ -1,5 +1,5 @@
-//! Formats times as RFC 3339 and durations as nanoseconds. A single time that Go cannot parse makes a client drop the
-//! whole list.
+//! Formats times as RFC 3339 and durations as nanoseconds. Every time must be valid for Go, because a Go client rejects
+//! a whole list response if it cannot parse one timestamp in it.
 
 use std::time::SystemTime;
 

@@ -26,8 +26,8 @@ fn labels(volume: &Volume) -> &BTreeMap<String, String> {
     volume.spec.as_ref().map_or(const { &BTreeMap::new() }, |spec| &spec.labels)
 }
 
-/// Returns a placeholder path, because the data is on the workers. Scripts append `/*` to this path, so it must be
-/// non-empty and impossible to create.
+/// Returns a placeholder path, because the data is on the workers. Scripts append `/*` to this path, so an empty path
+/// would make them operate on `/*`. A path below `/dev/null` can never exist.
 pub fn mountpoint(name: &str) -> String {
     format!("/dev/null/volumes/{name}")
 }
@@ -53,7 +53,7 @@ fn to_json(volume: &Volume, rights: &CallerRights) -> Value {
     })
 }
 
-/// Renders a measured volume with its disk usage. A size of -1 means unknown.
+/// Renders a volume with the disk usage that its workers have reported. A size of -1 means unknown.
 pub fn to_json_with_usage(volume: &Volume, rights: &CallerRights) -> Value {
     let bytes: Option<u64> = volume.parts.iter().map(|part| part.used_bytes).sum();
     let size = bytes.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(-1);
@@ -65,7 +65,7 @@ pub fn to_json_with_usage(volume: &Volume, rights: &CallerRights) -> Value {
 async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
     let filters = ctx.filters(&["dangling", "driver", "label", "name"])?;
     let dangling = filters.bool_value("dangling")?;
-    let volumes = ctx.engine.lists.volumes().await?;
+    let volumes = ctx.engine.list_cache.volumes().await?;
     let volumes = volumes.iter().filter(|volume| {
         filters.matches_substring("name", &volume.name)
             && filters.matches_exact("driver", DRIVER)
@@ -77,7 +77,7 @@ async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
 }
 
 async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
-    let volumes = ctx.engine.lists.volumes().await?;
+    let volumes = ctx.engine.list_cache.volumes().await?;
     let volume = volumes.iter().find(|volume| volume.name == ctx.name).ok_or_else(|| {
         DockerError::new(StatusCode::NOT_FOUND, format!("get {}: no such volume", ctx.name))
     })?;
@@ -86,7 +86,7 @@ async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
 
 /// Never removes a volume. A missing volume is reported as in Docker, so that cleanup scripts continue.
 async fn remove(ctx: RequestContext) -> Result<Reply, DockerError> {
-    let is_forced = ctx.is_set("force");
+    let is_forced = ctx.is_flag_set("force");
     match inspect(ctx).await {
         Ok(_) => Err(crate::unsupported::volume_removal_error()),
         Err(error) if is_forced && error.status == StatusCode::NOT_FOUND => {

@@ -25,7 +25,7 @@ pub const DEFAULT_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
 
 pub(crate) const ROOT_VALIDITY: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 /// Certificates are backdated by this duration, to tolerate clocks that are behind the signer's.
-pub(crate) const BACKDATE: Duration = Duration::from_secs(3600);
+pub(crate) const BACKDATE_PERIOD: Duration = Duration::from_secs(3600);
 /// Maximum size of a CSR. A valid P-256 CSR is smaller than 1 KiB.
 const MAX_CSR_BYTES: usize = 16 * 1024;
 /// Size of an uncompressed P-256 point.
@@ -43,7 +43,7 @@ pub enum CaError {
     #[error("reading the CA certificate")]
     RootCertificate(#[source] certificate::CertificateError),
     #[error("reading the CA certificate: it is not a CA of a cluster")]
-    NotRoot,
+    NotClusterCa,
     #[error("reading the CA key")]
     RootKey(#[source] rcgen::Error),
     #[error("the CA key does not belong to the CA certificate")]
@@ -93,7 +93,7 @@ pub struct ClusterCa {
 impl ClusterCa {
     /// Creates a root CA that is valid for 20 years from `now_unix`. Like every certificate, it is backdated.
     pub fn create(cluster_id: &str, now_unix: u64) -> Result<Self, CaError> {
-        check_label("cluster id", cluster_id)?;
+        check_dns_label("cluster id", cluster_id)?;
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(CaError::Create)?;
         // The random suffix distinguishes the successive CAs of a cluster.
         let common_name = format!("cluster {cluster_id} CA {:08x}", rand::random::<u32>());
@@ -112,7 +112,8 @@ impl ClusterCa {
 
     /// Loads a CA and verifies that the key matches the certificate.
     pub fn from_pem(cert_pem: &str, key_pem: &SecretPem) -> Result<Self, CaError> {
-        let root = certificate::chain_der(cert_pem).map_err(CaError::RootCertificate)?.remove(0);
+        let root =
+            certificate::pem_to_der_chain(cert_pem).map_err(CaError::RootCertificate)?.remove(0);
         let parsed = certificate::parse(&root).map_err(CaError::RootCertificate)?;
         let cluster_id = parsed
             .subject()
@@ -120,7 +121,7 @@ impl ClusterCa {
             .next()
             .and_then(|name| name.as_str().ok())
             .filter(|id| is_dns_label(id) && parsed.is_ca())
-            .ok_or(CaError::NotRoot)?
+            .ok_or(CaError::NotClusterCa)?
             .to_owned();
         let common_name = common_name(&parsed)?.to_owned();
         let key = KeyPair::from_pem(key_pem.expose()).map_err(CaError::RootKey)?;
@@ -170,7 +171,7 @@ impl ClusterCa {
 
     /// Like [`ClusterCa::cross_sign`], for each CA of this cluster in `cas_pem`. Their private keys are not needed.
     pub fn cross_sign_all(&self, cas_pem: &str, now_unix: u64) -> Result<String, CaError> {
-        let roots = certificate::chain_der(cas_pem).map_err(CaError::RootCertificate)?;
+        let roots = certificate::pem_to_der_chain(cas_pem).map_err(CaError::RootCertificate)?;
         let cross_certs = roots.iter().map(|root| {
             let root = certificate::parse(root).map_err(CaError::RootCertificate)?;
             let key =
@@ -205,7 +206,7 @@ impl ClusterCa {
         now_unix: u64,
         validity: Duration,
     ) -> Result<String, CaError> {
-        check_label("node id", &subject.node_id)?;
+        check_dns_label("node id", &subject.node_id)?;
         if subject.cluster_id != self.cluster_id {
             return Err(CaError::ClusterMismatch {
                 requested: subject.cluster_id.clone(),
@@ -278,7 +279,8 @@ impl KeyAndCsr {
     pub fn load_or_generate(path: &Path) -> Result<Self, CaError> {
         let to_error = |source| CaError::KeyFile { path: path.to_owned(), source };
         match file::read(path) {
-            // A corrupt file is replaced. At worst, the node name that was requested with the old key is already taken.
+            // A corrupt file is replaced with a new key. At worst, an earlier join with the old key has already
+            // registered the node's name, so the name is now taken.
             Ok(text) => {
                 let (key, csr) = text.split_at(text.find(CSR_PEM_HEADER).unwrap_or(0));
                 if KeyPair::from_pem(key).is_ok() && parse_csr(csr.as_bytes()).is_ok() {
@@ -317,7 +319,7 @@ fn parse_csr(csr: &[u8]) -> Result<CertificateSigningRequestParams, CaError> {
 
 fn common_name<'a>(root: &'a X509Certificate<'_>) -> Result<&'a str, CaError> {
     let name = root.subject().iter_common_name().next();
-    name.and_then(|name| name.as_str().ok()).ok_or(CaError::NotRoot)
+    name.and_then(|name| name.as_str().ok()).ok_or(CaError::NotClusterCa)
 }
 
 fn root_params(
@@ -361,7 +363,7 @@ pub(crate) fn base_params(now_unix: u64, validity: Duration) -> CertificateParam
     let mut params = CertificateParams::default();
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let date = |seconds: u64| epoch + Duration::from_secs(seconds.min(MAX_UNIX_TIME));
-    params.not_before = date(now_unix.saturating_sub(BACKDATE.as_secs()));
+    params.not_before = date(now_unix.saturating_sub(BACKDATE_PERIOD.as_secs()));
     params.not_after = date(now_unix.saturating_add(validity.as_secs()));
     params.distinguished_name = DistinguishedName::new();
     // By default rcgen derives the serial number from the key, so a renewal with the same key would reuse it.
@@ -371,7 +373,7 @@ pub(crate) fn base_params(now_unix: u64, validity: Duration) -> CertificateParam
     params
 }
 
-fn check_label(kind: &'static str, id: &str) -> Result<(), CaError> {
+fn check_dns_label(kind: &'static str, id: &str) -> Result<(), CaError> {
     if is_dns_label(id) {
         return Ok(());
     }

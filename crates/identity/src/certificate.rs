@@ -21,11 +21,11 @@ pub enum CertificateError {
     #[error("reading a certificate: the text is not PEM")]
     NotPem(#[source] pem::PemError),
     #[error("reading a certificate: there is no CERTIFICATE block")]
-    Empty,
+    NoCertificate,
     #[error("reading a certificate: the encoding is damaged")]
     Malformed,
     #[error("reading a certificate: its subject has no valid {0}")]
-    Subject(&'static str),
+    InvalidSubject(&'static str),
     #[error("checking a certificate: it was not issued by this cluster's CA")]
     UnknownIssuer,
     #[error("checking a certificate: the sender does not hold its private key")]
@@ -47,23 +47,24 @@ pub struct LeafCertificate {
 impl LeafCertificate {
     /// Parses the first certificate of a PEM chain.
     pub fn from_pem(chain_pem: &str) -> Result<Self, CertificateError> {
-        let chain = chain_der(chain_pem)?;
-        Self::from_der(chain.first().ok_or(CertificateError::Empty)?)
+        let chain = pem_to_der_chain(chain_pem)?;
+        Self::from_der(chain.first().ok_or(CertificateError::NoCertificate)?)
     }
 
     pub fn from_der(der: &[u8]) -> Result<Self, CertificateError> {
         let certificate = parse(der)?;
         let name = certificate.subject();
         let role = single_value(name.iter_organizational_unit())
-            .ok_or(CertificateError::Subject("OU (role)"))?;
+            .ok_or(CertificateError::InvalidSubject("OU (role)"))?;
         Ok(Self {
             subject: Subject {
-                role: Role::from_str(role).map_err(|_| CertificateError::Subject("OU (role)"))?,
+                role: Role::from_str(role)
+                    .map_err(|_| CertificateError::InvalidSubject("OU (role)"))?,
                 node_id: single_value(name.iter_common_name())
-                    .ok_or(CertificateError::Subject("CN (node id)"))?
+                    .ok_or(CertificateError::InvalidSubject("CN (node id)"))?
                     .into(),
                 cluster_id: single_value(name.iter_organization())
-                    .ok_or(CertificateError::Subject("O (cluster id)"))?
+                    .ok_or(CertificateError::InvalidSubject("O (cluster id)"))?
                     .into(),
             },
             user: parse_user(name)?,
@@ -80,9 +81,9 @@ impl LeafCertificate {
         message: &[u8],
         signature: &[u8],
     ) -> Result<Self, CertificateError> {
-        let chain = chain_der(chain_pem)?;
-        let der = chain.first().ok_or(CertificateError::Empty)?;
-        check_issued_by(der, &chain_der(cas_pem)?)?;
+        let chain = pem_to_der_chain(chain_pem)?;
+        let der = chain.first().ok_or(CertificateError::NoCertificate)?;
+        check_issued_by(der, &pem_to_der_chain(cas_pem)?)?;
         let key = parse(der)?.public_key().subject_public_key.data.to_vec();
         if !signature::verify(&key, message, signature) {
             return Err(CertificateError::BadSignature);
@@ -92,8 +93,8 @@ impl LeafCertificate {
 
     /// Returns the expiry of the first certificate in `pem`, in Unix seconds. It may be any kind of certificate.
     pub fn parse_expiry(pem: &str) -> Result<u64, CertificateError> {
-        let chain = chain_der(pem)?;
-        let first = parse(chain.first().ok_or(CertificateError::Empty)?)?;
+        let chain = pem_to_der_chain(pem)?;
+        let first = parse(chain.first().ok_or(CertificateError::NoCertificate)?)?;
         Ok(unix_seconds(first.validity().not_after.timestamp()))
     }
 
@@ -113,7 +114,7 @@ impl CaDigest {
 
     /// Returns the digest of the first certificate in `pem`.
     pub fn from_pem(pem: &str) -> Result<Self, CertificateError> {
-        Ok(Self::from_der(chain_der(pem)?.first().ok_or(CertificateError::Empty)?))
+        Ok(Self::from_der(pem_to_der_chain(pem)?.first().ok_or(CertificateError::NoCertificate)?))
     }
 
     pub fn as_bytes(&self) -> &[u8; 32] {
@@ -134,14 +135,16 @@ impl fmt::Debug for CaDigest {
 }
 
 /// Returns the DER contents of all CERTIFICATE blocks in `pem`, in order.
-pub(crate) fn chain_der(pem: &str) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
+pub(crate) fn pem_to_der_chain(
+    pem: &str,
+) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     let blocks = pem::parse_many(pem).map_err(CertificateError::NotPem)?;
     let chain: Vec<_> = blocks
         .into_iter()
         .filter(|block| block.tag() == "CERTIFICATE")
         .map(|block| CertificateDer::from(block.into_contents()))
         .collect();
-    if chain.is_empty() { Err(CertificateError::Empty) } else { Ok(chain) }
+    if chain.is_empty() { Err(CertificateError::NoCertificate) } else { Ok(chain) }
 }
 
 pub(crate) fn certificate_pem(der: &[u8]) -> String {
@@ -183,7 +186,7 @@ fn single_value<'a>(
 /// Returns the user name, if there is one. An unreadable name is an error, because ignoring it would make the
 /// certificate authenticate a different identity.
 fn parse_user(name: &X509Name<'_>) -> Result<Option<String>, CertificateError> {
-    let unreadable = || CertificateError::Subject("UID (user)");
+    let unreadable = || CertificateError::InvalidSubject("UID (user)");
     let attribute = Oid::from(&USER_ID_OID).map_err(|_| unreadable())?;
     if name.iter_by_oid(&attribute).next().is_none() {
         return Ok(None);

@@ -15,7 +15,7 @@ fn identity_file_format_is_stable() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let expected = fs::read_to_string(golden_path("identity.json")).unwrap();
     fs::write(Identity::path(from.path()), &expected).unwrap();
-    let identity = Identity::load_any_age(from.path()).unwrap();
+    let identity = Identity::load_ignoring_expiry(from.path()).unwrap();
     assert_eq!((&*identity.cluster_id, &*identity.node_id), ("c1", "n1"));
     identity.store(to.path()).unwrap();
     let actual = fs::read_to_string(Identity::path(to.path())).unwrap();
@@ -40,7 +40,7 @@ fn newer_file_version_is_rejected_with_a_hint() {
     let newer = br#"{"version": 2, "certificate": ["a", "b"]}"#;
     let path = Identity::path(dir.path());
     fs::write(&path, newer).unwrap();
-    let error = Identity::load_any_age(dir.path()).unwrap_err();
+    let error = Identity::load_ignoring_expiry(dir.path()).unwrap_err();
     assert!(matches!(error, IdentityError::UnknownVersion { found: 2, .. }), "{error}");
     assert_version_error(&error.to_string(), &path, "start the newer program");
     let path = dir.path().join("context.json");

@@ -68,7 +68,7 @@ pub enum IdentityError {
     #[error("the identity's CA certificate cannot be read")]
     CaCertificate(#[source] certificate::CertificateError),
     #[error("the identity's certificate was issued by a CA that the identity does not trust")]
-    ForeignCa,
+    UntrustedCa,
     #[error("the identity's certificate is for {found}, but the file says {declared}")]
     WrongSubject { found: String, declared: String },
     #[error("the identity's private key cannot be read")]
@@ -122,18 +122,18 @@ impl Identity {
 
     /// Loads the identity from `dir` and validates it, including its validity period.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
-        let identity = Self::load_any_age(dir)?;
-        identity.check_dates(crate::now_unix())?;
+        let identity = Self::load_ignoring_expiry(dir)?;
+        identity.check_validity_period(crate::now_unix())?;
         Ok(identity)
     }
 
     /// Like [`Identity::load`], but accepts an expired certificate. A manager needs this, because it can renew its own
     /// certificate.
-    pub fn load_any_age(dir: &Path) -> Result<Self, IdentityError> {
+    pub fn load_ignoring_expiry(dir: &Path) -> Result<Self, IdentityError> {
         Self::load_sealed(dir, |_| None)
     }
 
-    /// Like [`Identity::load_any_age`], but decrypts a sealed key with `unseal`.
+    /// Like [`Identity::load_ignoring_expiry`], but decrypts a sealed key with `unseal`.
     pub fn load_sealed(
         dir: &Path,
         unseal: impl FnOnce(&str) -> Option<String>,
@@ -221,7 +221,7 @@ impl Identity {
             .ok()
             .and_then(|text| serde_json::from_str::<StoredIdentity>(&text).ok());
         let digests_in = |pem: &str| -> Vec<String> {
-            let chain = certificate::chain_der(pem).unwrap_or_default();
+            let chain = certificate::pem_to_der_chain(pem).unwrap_or_default();
             chain.iter().map(|der| CaDigest::from_der(der).to_string()).collect()
         };
         let mut history = digests_in(&self.ca_pem);
@@ -237,7 +237,7 @@ impl Identity {
     }
 
     /// Returns whether the identity in `dir` trusts, or has ever trusted, the CA with this digest.
-    pub fn knew_ca(&self, dir: &Path, digest: &CaDigest) -> bool {
+    pub fn has_trusted_ca(&self, dir: &Path, digest: &CaDigest) -> bool {
         self.ca_history(&Self::path(dir)).contains(&digest.to_string())
     }
 
@@ -256,8 +256,8 @@ impl Identity {
 
     /// Returns whether the first CA in `ca_pem` directly issued the certificate.
     pub fn is_issued_by(&self, ca_pem: &str) -> bool {
-        let chain = certificate::chain_der(&self.chain_pem).unwrap_or_default();
-        let roots = certificate::chain_der(ca_pem).unwrap_or_default();
+        let chain = certificate::pem_to_der_chain(&self.chain_pem).unwrap_or_default();
+        let roots = certificate::pem_to_der_chain(ca_pem).unwrap_or_default();
         chain.first().zip(roots.first()).is_some_and(|(leaf, root)| {
             certificate::check_issued_by(leaf, std::slice::from_ref(root)).is_ok()
         })
@@ -265,7 +265,7 @@ impl Identity {
 
     /// Returns the digests of the trusted CAs, in the order of `ca_pem`.
     pub fn ca_digests(&self) -> Vec<CaDigest> {
-        let chain = certificate::chain_der(&self.ca_pem).unwrap_or_default();
+        let chain = certificate::pem_to_der_chain(&self.ca_pem).unwrap_or_default();
         chain.iter().map(|der| CaDigest::from_der(der)).collect()
     }
 
@@ -283,7 +283,7 @@ impl Identity {
         Ok(self.leaf()?.not_after)
     }
 
-    pub fn check_dates(&self, now: u64) -> Result<(), IdentityError> {
+    pub fn check_validity_period(&self, now: u64) -> Result<(), IdentityError> {
         let LeafCertificate { not_before, not_after, .. } = self.leaf()?;
         let node_id = self.node_id.clone();
         if now > not_after {
@@ -297,8 +297,10 @@ impl Identity {
 
     /// Runs all checks that do not depend on the current time. These checks detect a corrupt file.
     fn check_integrity(&self) -> Result<(), IdentityError> {
-        let chain = certificate::chain_der(&self.chain_pem).map_err(IdentityError::Certificate)?;
-        let roots = certificate::chain_der(&self.ca_pem).map_err(IdentityError::CaCertificate)?;
+        let chain =
+            certificate::pem_to_der_chain(&self.chain_pem).map_err(IdentityError::Certificate)?;
+        let roots =
+            certificate::pem_to_der_chain(&self.ca_pem).map_err(IdentityError::CaCertificate)?;
         let leaf = LeafCertificate::from_der(&chain[0]).map_err(IdentityError::Certificate)?;
         if leaf.subject != self.subject() {
             return Err(IdentityError::WrongSubject {
@@ -307,14 +309,15 @@ impl Identity {
             });
         }
         certificate::check_issued_by(&chain[0], &roots).map_err(|error| match error {
-            certificate::CertificateError::UnknownIssuer => IdentityError::ForeignCa,
+            certificate::CertificateError::UnknownIssuer => IdentityError::UntrustedCa,
             other => IdentityError::CaCertificate(other),
         })?;
         self.certified_key().map(drop)
     }
 
     pub(crate) fn certified_key(&self) -> Result<rustls::sign::CertifiedKey, IdentityError> {
-        let chain = certificate::chain_der(&self.chain_pem).map_err(IdentityError::Certificate)?;
+        let chain =
+            certificate::pem_to_der_chain(&self.chain_pem).map_err(IdentityError::Certificate)?;
         let key = PrivateKeyDer::from_pem_slice(self.key_pem.expose().as_bytes())
             .map_err(IdentityError::Key)?;
         let provider = rustls::crypto::ring::default_provider();
@@ -344,7 +347,7 @@ struct StoredIdentity {
     ca: String,
     certificate: String,
     key: String,
-    /// The encrypted private key. It replaces `key` on a manager with autolock.
+    /// The encrypted private key. It replaces `key` on a manager with autolock, which needs an unlock key to start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     sealed_key: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -32,14 +32,15 @@ pub fn is_same_digest(one: &str, other: &str) -> bool {
     one.as_bytes().ct_eq(other.as_bytes()).into()
 }
 
-/// Builds the TLS configuration of the HTTP/1.1 metrics server. The server presents the node's certificate and its
-/// issuer from `cross_certificates` (PEM).
+/// Builds the TLS configuration of the HTTP/1.1 metrics server. The server presents the node's certificate, followed by
+/// the cross-signed certificate of the node's CA, which is selected from `cross_certificates` (PEM).
 pub fn server_config(
     identity: &Identity,
     cross_certificates: &str,
 ) -> Result<Arc<ServerConfig>, tls::TlsError> {
     let mut key = identity.certified_key()?;
-    let mut issuers = certificate::chain_der(cross_certificates).map_err(tls::TlsError::Root)?;
+    let mut issuers = certificate::pem_to_der_chain(cross_certificates)
+        .map_err(tls::TlsError::RootCertificate)?;
     issuers.retain(|issuer| {
         certificate::check_issued_by(&key.cert[0], std::slice::from_ref(issuer)).is_ok()
     });

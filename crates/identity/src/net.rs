@@ -219,7 +219,8 @@ impl NetSocket {
         let SocketKind::Tcp(tcp) = &mut self.kind else { return Ok(()) };
         let _guard = runtime.enter();
         let peer = tcp.peer_addr()?;
-        // The placeholder replaces the socket during the move, and remains if the move fails.
+        // `into_std` consumes the socket, so an empty stream takes its place meanwhile. That stream remains if the move
+        // fails.
         let placeholder = SocketKind::Custom { stream: Box::new(tokio::io::empty()), peer };
         if let SocketKind::Tcp(tcp) = std::mem::replace(&mut self.kind, placeholder) {
             self.kind = SocketKind::Tcp(TcpStream::from_std(tcp.into_std()?)?);

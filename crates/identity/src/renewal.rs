@@ -1,6 +1,6 @@
 //! Decides when to renew a certificate.
 
-use crate::ca::BACKDATE;
+use crate::ca::BACKDATE_PERIOD;
 use crate::certificate::LeafCertificate;
 
 /// Seconds by which a certificate may exceed the cluster's configured validity without being replaced.
@@ -15,7 +15,7 @@ pub fn renew_at(not_before: u64, not_after: u64, jitter: f64) -> u64 {
     let jitter_per_mille = if jitter.is_nan() { 0.0 } else { jitter.clamp(0.0, 1.0) * 1000.0 };
     // The cast cannot overflow, because the value was clamped to 0..=1000.
     let per_mille = 500 + u128::from(jitter_per_mille as u16) * 300 / 1000;
-    let issued_at = not_before.saturating_add(BACKDATE.as_secs()).min(not_after);
+    let issued_at = not_before.saturating_add(BACKDATE_PERIOD.as_secs()).min(not_after);
     let lifetime = u128::from(not_after - issued_at);
     issued_at.saturating_add(u64::try_from(lifetime * per_mille / 1000).unwrap_or(u64::MAX))
 }
@@ -23,16 +23,17 @@ pub fn renew_at(not_before: u64, not_after: u64, jitter: f64) -> u64 {
 impl LeafCertificate {
     /// Returns the time of issuance by the signer's clock, in Unix seconds.
     pub fn issued_at(&self) -> u64 {
-        self.not_before.saturating_add(BACKDATE.as_secs())
+        self.not_before.saturating_add(BACKDATE_PERIOD.as_secs())
     }
 
     /// Returns the expiry if the latest possible renewal time has passed.
-    pub fn expiry_if_overdue(&self, now_unix: u64) -> Option<u64> {
+    pub fn expiry_if_renewal_overdue(&self, now_unix: u64) -> Option<u64> {
         (now_unix > renew_at(self.not_before, self.not_after, 1.0)).then_some(self.not_after)
     }
 
-    /// Returns whether the remaining lifetime is within `validity_s` seconds. It is measured from the time of issuance
-    /// if that is later than `now_unix`, because the signer's clock may be slightly ahead.
+    /// Returns whether the remaining lifetime is at most `validity_s` seconds, plus `VALIDITY_SLACK_S`. The lifetime is
+    /// measured from the time of issuance if that is later than `now_unix`, because the signer's clock may be slightly
+    /// ahead.
     pub fn expires_within(&self, validity_s: u64, now_unix: u64) -> bool {
         let remaining = self.not_after.saturating_sub(now_unix.max(self.issued_at()));
         remaining <= validity_s.saturating_add(VALIDITY_SLACK_S)
@@ -56,8 +57,11 @@ mod tests {
         assert!(leaf.expires_within(24 * hour, issued_at - 600), "the local clock is behind");
         assert!(!leaf.expires_within(hour, issued_at), "the configured validity was reduced");
         assert!(leaf.expires_within(hour, issued_at + 23 * hour), "only one hour remains");
-        assert_eq!(leaf.expiry_if_overdue(issued_at + 19 * hour), None);
-        assert_eq!(leaf.expiry_if_overdue(issued_at + 20 * hour), Some(issued_at + 24 * hour));
+        assert_eq!(leaf.expiry_if_renewal_overdue(issued_at + 19 * hour), None);
+        assert_eq!(
+            leaf.expiry_if_renewal_overdue(issued_at + 20 * hour),
+            Some(issued_at + 24 * hour)
+        );
     }
 
     #[test]

@@ -12,6 +12,6 @@ mod tests;
 
 pub use ca::RouteCa;
 pub use chain::{
-    CertificateChain, ChainWarning, MAX_PEM_BYTES, RouteCertError, renewal_id_parts, trusted_roots,
+    CertificateChain, ChainWarning, MAX_PEM_BYTES, RouteCertError, acme_renewal_id, trusted_roots,
 };
 pub use key::{new_key, signing_request};

@@ -20,7 +20,7 @@ pub(crate) fn member(ca: &ClusterCa, role: Role, node_id: &str) -> Identity {
 }
 
 /// Returns an identity whose certificate was issued `ago` before now, with a validity of one day.
-pub(crate) fn member_signed_ago(
+pub(crate) fn member_issued_in_past(
     ca: &ClusterCa,
     role: Role,
     node_id: &str,
@@ -30,7 +30,7 @@ pub(crate) fn member_signed_ago(
 }
 
 /// Returns an identity whose certificate was issued by a signer whose clock is fast by `ahead`.
-pub(crate) fn member_signed_ahead(
+pub(crate) fn member_issued_in_future(
     ca: &ClusterCa,
     role: Role,
     node_id: &str,

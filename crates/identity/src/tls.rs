@@ -76,7 +76,7 @@ pub enum TlsError {
     #[error("the identity cannot be used for TLS")]
     Identity(#[from] identity::IdentityError),
     #[error("the CA certificate cannot be used for TLS")]
-    Root(#[source] certificate::CertificateError),
+    RootCertificate(#[source] certificate::CertificateError),
     #[error("configuring TLS for node {node_id}")]
     Configure {
         node_id: String,
@@ -116,14 +116,14 @@ impl AlpnProtocol {
 #[derive(Clone)]
 pub struct TlsIdentity {
     current: Arc<RwLock<Arc<LoadedIdentity>>>,
-    denied: Arc<RwLock<HashSet<String>>>,
+    denied_nodes: Arc<RwLock<HashSet<String>>>,
     net: NetTransport,
 }
 
 impl TlsIdentity {
     pub fn new(identity: Identity) -> Result<Self, TlsError> {
         let current = Arc::new(RwLock::new(Arc::new(LoadedIdentity::new(identity)?)));
-        Ok(Self { current, denied: Arc::default(), net: NetTransport::default() })
+        Ok(Self { current, denied_nodes: Arc::default(), net: NetTransport::default() })
     }
 
     /// Sets the transport for connections that use this identity.
@@ -151,14 +151,14 @@ impl TlsIdentity {
         Ok(())
     }
 
-    /// Sets the deny list of removed nodes. Outgoing connections to these nodes fail, and mesh ports reject them. On
-    /// gRPC ports, the service itself responds that the node was removed.
+    /// Sets the deny list of removed nodes. Outgoing connections to these nodes fail, and mesh ports reject them. gRPC
+    /// ports still accept them, so that the gRPC service can respond that the node was removed.
     pub fn set_denied_nodes(&self, nodes: HashSet<String>) {
-        *self.denied.write().unwrap_or_else(PoisonError::into_inner) = nodes;
+        *self.denied_nodes.write().unwrap_or_else(PoisonError::into_inner) = nodes;
     }
 
     pub fn is_denied(&self, node_id: &str) -> bool {
-        self.denied.read().unwrap_or_else(PoisonError::into_inner).contains(node_id)
+        self.denied_nodes.read().unwrap_or_else(PoisonError::into_inner).contains(node_id)
     }
 
     pub fn identity(&self) -> Arc<Identity> {
@@ -270,7 +270,9 @@ pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
 
 fn root_store(identity: &Identity) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
-    for root in certificate::chain_der(&identity.ca_pem).map_err(TlsError::Root)? {
+    for root in
+        certificate::pem_to_der_chain(&identity.ca_pem).map_err(TlsError::RootCertificate)?
+    {
         roots
             .add(root)
             .map_err(|source| TlsError::Configure { node_id: identity.node_id.clone(), source })?;

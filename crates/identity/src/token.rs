@@ -97,13 +97,14 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
         // Users may paste the whole command line, or the token with its quotes.
-        let mut parts = text::find_word(text, &format!("{PREFIX}-{VERSION}-")).split('-');
+        let mut parts = text::find_prefixed_word(text, &format!("{PREFIX}-{VERSION}-")).split('-');
         if !parts.next().is_some_and(|prefix| prefix.eq_ignore_ascii_case(PREFIX)) {
             return Err(TokenError::NotAToken);
         }
         match parts.next() {
             Some(VERSION) => {}
-            // Only a short number is echoed, because other text may be a secret that was pasted in the wrong position.
+            // The error repeats the version only if it is a short number. Other text may be a secret that was pasted in
+            // the wrong position.
             Some(other) if is_safe_to_echo(other, |c| c.is_ascii_digit()) => {
                 return Err(TokenError::UnknownVersion { version: other.into() });
             }

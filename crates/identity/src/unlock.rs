@@ -37,7 +37,7 @@ impl UnlockKey {
 
     /// Parses the output of [`UnlockKey::expose`], ignoring case and surrounding whitespace or quotes.
     pub fn parse(text: &str) -> Result<Self, UnlockError> {
-        let text = cluster_input::text::find_word(text, PREFIX);
+        let text = cluster_input::text::find_prefixed_word(text, PREFIX);
         let Some((prefix, encoded)) = text.split_at_checked(PREFIX.len()) else {
             return Err(UnlockError::NotAKey);
         };

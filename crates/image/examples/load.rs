@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         store.import(Path::new(image)).await?;
     } else {
         let options = RegistryOptions::default();
-        store.ensure(&image.parse()?, PullPolicy::Always, &options, None, None).await?;
+        store.ensure_image(&image.parse()?, PullPolicy::Always, &options, None, None).await?;
     }
     let status = std::fs::read_to_string("/proc/self/status")?;
     let memory = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).ok_or("no VmHWM")?;

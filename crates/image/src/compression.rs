@@ -1,7 +1,7 @@
 //! Detects the compression of archives and layers from their magic bytes, and decompresses them.
 //!
-//! The supported formats are the same as Docker's. Concatenated streams are read to the end: `pigz` and `pzstd` write
-//! them, and `pzstd` puts a skippable frame before each one.
+//! The supported formats are the same as Docker's. The input may consist of several concatenated streams, as `pigz` and
+//! `pzstd` write it, and all of them are read. `pzstd` also puts a skippable zstd frame before each stream.
 
 use std::io::{self, BufReader, Cursor, Read};
 
@@ -63,7 +63,7 @@ pub(crate) fn decompress(
 }
 
 /// Returns a helpful error message for input that does not start with a tar header.
-pub(crate) fn describe_non_tar(magic: &[u8]) -> String {
+pub(crate) fn non_tar_error_message(magic: &[u8]) -> String {
     let format_name = match magic {
         [b'P', b'K', 3, 4, ..] => "zip",
         [b'7', b'z', 0xbc, 0xaf, ..] => "7z",

@@ -24,7 +24,7 @@ pub enum ImageError {
     #[error(
         "image `{reference}` is not on this node: load it with `image load`, or let it be pulled"
     )]
-    NotFound { reference: String },
+    NotInStore { reference: String },
 
     /// The registry responded that it has no such repository or tag.
     #[error(
@@ -65,7 +65,7 @@ pub enum ImageError {
         "registry `{registry}` does not give `{reference}` now: try again {when}, or log in for a \
          higher limit"
     )]
-    RegistryBusy {
+    RegistryThrottled {
         reference: String,
         registry: String,
         when: String,
@@ -145,7 +145,7 @@ impl ImageError {
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::InvalidReference { .. }
-            | Self::NotFound { .. }
+            | Self::NotInStore { .. }
             | Self::NotInRegistry { .. }
             | Self::BlobNotInRegistry { .. }
             | Self::Unauthorized { .. }
@@ -158,7 +158,7 @@ impl ImageError {
             Self::RegistryUnreachable { .. }
             | Self::ExternalHostFailed { .. }
             | Self::CredentialHelperFailed { .. }
-            | Self::RegistryBusy { .. }
+            | Self::RegistryThrottled { .. }
             | Self::Corrupt { .. }
             | Self::Io { .. }
             | Self::Interrupted { .. } => false,

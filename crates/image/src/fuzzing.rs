@@ -10,7 +10,7 @@ use crate::config::ConfigDocument;
 use crate::digest::Digest;
 use crate::error::IoContext;
 use crate::limits::ImageLimits;
-use crate::manifest::{ManifestOrIndex, pair_layers};
+use crate::manifest::{ManifestOrIndex, layers_with_diff_ids};
 use crate::platform::Platform;
 use crate::unpack;
 use crate::{ImageConfig, Result};
@@ -25,7 +25,7 @@ pub fn parse_documents(manifest: &[u8], config: &[u8]) -> Option<ImageConfig> {
     let config = ConfigDocument::parse(config, "config").ok()?;
     let _ = config.check_platform(&platform, "image");
     if let Ok(ManifestOrIndex::Manifest(manifest)) = &document {
-        let _ = pair_layers(manifest, &config, "image", ImageLimits::default().layers);
+        let _ = layers_with_diff_ids(manifest, &config, "image", ImageLimits::default().max_layers);
     }
     let config = config.into_config();
     if let Some(check) = &config.healthcheck {
@@ -42,7 +42,8 @@ pub fn parse_challenges(header: &str) {
 /// Unpacks a layer into an empty directory without knowing its expected digest.
 pub fn unpack_layer(archive: &Path, dest: &Path, limits: ImageLimits) -> Result<()> {
     let file = File::open(archive).io_context("opening", archive)?;
-    // The real diff ID is unknown. A placeholder works because the digest is verified last.
+    // The real diff ID (the digest of the uncompressed layer) is unknown. With a placeholder the whole layer is still
+    // unpacked, because the digest is verified last.
     let diff_id = Digest::sha256(b"");
     let layer = unpack::LayerInput { reader: file, name: "the layer".to_owned(), diff_id };
     let cancel = Arc::new(AtomicBool::new(false));

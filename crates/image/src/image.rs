@@ -22,21 +22,21 @@ pub struct Image {
     /// Digests of the layers' uncompressed archives, in the same order.
     pub diff_ids: Vec<Digest>,
     /// Unpacked size in bytes.
-    pub size: u64,
+    pub unpacked_bytes: u64,
     pub(crate) _lease: Option<Arc<Lease>>,
 }
 
 impl Image {
     /// Creates an image that has no layers and belongs to no store, for simulated runtimes.
     #[must_use]
-    pub fn detached(reference: ImageReference, config: ImageConfig) -> Self {
+    pub fn without_layers(reference: ImageReference, config: ImageConfig) -> Self {
         Self {
             manifest_digest: Digest::sha256(reference.canonical().as_bytes()),
             reference,
             config,
             layers: Vec::new(),
             diff_ids: Vec::new(),
-            size: 0,
+            unpacked_bytes: 0,
             _lease: None,
         }
     }
@@ -49,7 +49,7 @@ pub struct ImageSummary {
     pub manifest_digest: Digest,
     pub diff_ids: Vec<Digest>,
     /// Unpacked size in bytes.
-    pub size: u64,
+    pub unpacked_bytes: u64,
     pub last_used: SystemTime,
 }
 
@@ -78,15 +78,15 @@ pub struct KeepSet {
     pub digests: HashSet<Digest>,
     /// Whether to keep images loaded from archives while they still have their references. Such an image may exist
     /// nowhere else.
-    pub loaded: bool,
+    pub keep_loaded_images: bool,
 }
 
 /// Size and free space of the file system that holds the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreCapacity {
-    pub total: u64,
+    pub total_bytes: u64,
     /// Bytes still available to this process.
-    pub free: u64,
+    pub free_bytes: u64,
 }
 
 /// Counts of the references, content and bytes that garbage collection removed.

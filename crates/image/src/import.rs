@@ -12,7 +12,7 @@ use crate::config::ConfigDocument;
 use crate::digest::Digest;
 use crate::error::{ImageError, Result};
 use crate::image::ImportedImage;
-use crate::manifest::{Descriptor, ImageManifest, pair_layers};
+use crate::manifest::{Descriptor, ImageManifest, layers_with_diff_ids};
 use crate::platform::Platform;
 use crate::reference::ImageReference;
 use crate::store::StoreInner;
@@ -50,13 +50,14 @@ pub(crate) fn import_images(
 ) -> Result<Vec<ImportedImage>> {
     let scratch = store.layout.create_scratch()?;
     let members = ArchiveMembers::open(source, scratch.path(), store.layout.limits, cancel)?;
-    let mut images = find_images(&members, store.layout.limits.layers, cancel)?;
+    let mut images = find_images(&members, store.layout.limits.max_layers, cancel)?;
     for image in &mut images {
         let short_names = image.names.iter().filter_map(without_localhost);
-        // A pulled image keeps its reference, because other services refer to it by that name.
-        let available: Vec<ImageReference> =
+        // Add the names without `localhost/` as aliases. Skip an alias that already names a pulled image, because
+        // services refer to that image by this name.
+        let short_aliases: Vec<ImageReference> =
             short_names.filter(|name| !store.refs.is_pulled(name)).collect();
-        image.names.extend(available);
+        image.names.extend(short_aliases);
     }
     let lease = store.leases.new_lease();
     for image in &images {
@@ -64,7 +65,7 @@ pub(crate) fn import_images(
         lease.add(&image.config_digest);
         image.layers.iter().for_each(|(_, diff_id)| lease.add(diff_id));
     }
-    let staged = unpack_missing(store, &images, cancel)?;
+    let staged = unpack_missing_layers(store, &images, cancel)?;
     // Delete the import's temporary files first, so that the commit does not sync them to disk.
     drop((members, scratch));
     let documents = images.iter().flat_map(|image| {
@@ -75,7 +76,8 @@ pub(crate) fn import_images(
         implicit_dirs::inherit_attributes(&store.layout, &image.diff_ids())?;
     }
     let names = images.iter().flat_map(|image| {
-        let target = RefTarget { manifest: image.digest.clone(), index: None, loaded: true };
+        let target =
+            RefTarget { manifest: image.digest.clone(), index_digest: None, from_archive: true };
         image.names.iter().map(move |name| (name, target.clone()))
     });
     store.refs.insert(&store.layout, names)?;
@@ -90,7 +92,7 @@ fn find_images(
 ) -> Result<Vec<ArchiveImage>> {
     let (oci, docker) = (members.contains("index.json"), members.contains("manifest.json"));
     if !oci && !docker {
-        if members.is_root_fs() {
+        if members.looks_like_root_fs() {
             return Err(members::root_fs_error());
         }
         return Err(ImageError::malformed(
@@ -143,12 +145,12 @@ impl ImportContext<'_> {
     ) -> Result<ArchiveImage> {
         let digest = Digest::sha256(&manifest_bytes);
         if names.is_empty() {
-            names.push(ImageReference::unnamed(&digest));
+            names.push(ImageReference::for_unnamed_image(&digest));
         }
         let display_name = names.first().map(ImageReference::to_string).unwrap_or_default();
         let config = ConfigDocument::parse(&config_bytes, &manifest.config.digest.to_string())?;
         config.check_platform(&Platform::host(), &display_name)?;
-        let pairs = pair_layers(manifest, &config, &display_name, self.max_layers)?;
+        let pairs = layers_with_diff_ids(manifest, &config, &display_name, self.max_layers)?;
         let diff_ids = pairs.into_iter().map(|(_, diff_id)| diff_id);
         Ok(ArchiveImage {
             names,
@@ -174,7 +176,7 @@ impl ArchiveImage {
 }
 
 /// Unpacks every layer that the store lacks.
-fn unpack_missing(
+fn unpack_missing_layers(
     store: &StoreInner,
     images: &[ArchiveImage],
     cancel: &CancelFlag,

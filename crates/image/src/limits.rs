@@ -6,40 +6,40 @@
 pub struct ImageLimits {
     /// Maximum number of files, directories and links in one layer, including directories that its archive only
     /// implies.
-    pub layer_entries: u64,
+    pub max_layer_entries: u64,
     /// Maximum unpacked size of one layer. By default only disk space limits it.
-    pub layer_bytes: u64,
+    pub max_layer_bytes: u64,
     /// Maximum total length of the paths held in memory for a layer's directories or for an archive's members.
-    pub path_bytes: u64,
+    pub max_path_bytes: u64,
     /// Maximum compression ratio, enforced once a layer exceeds `ratio_exempt_bytes`. Long runs of zeros take no disk
     /// space and do not count.
-    pub compression_ratio: u64,
+    pub max_compression_ratio: u64,
     pub ratio_exempt_bytes: u64,
     /// Maximum number of layers in one image.
-    pub layers: usize,
+    pub max_layers: usize,
     /// Maximum size of a manifest, an index or a configuration.
-    pub document_bytes: u64,
+    pub max_document_bytes: u64,
     /// Maximum size of the extended headers (long names, extended attributes) of one archive entry.
-    pub header_bytes: u64,
+    pub max_header_bytes: u64,
     /// Maximum number of members in an imported archive.
-    pub archive_entries: u64,
+    pub max_archive_entries: u64,
     /// Maximum size of an imported archive. By default only disk space limits it.
-    pub archive_bytes: u64,
+    pub max_archive_bytes: u64,
 }
 
 impl Default for ImageLimits {
     fn default() -> Self {
         Self {
-            layer_entries: 2_000_000,
-            layer_bytes: u64::MAX,
-            path_bytes: 64 << 20,
-            compression_ratio: 400,
+            max_layer_entries: 2_000_000,
+            max_layer_bytes: u64::MAX,
+            max_path_bytes: 64 << 20,
+            max_compression_ratio: 400,
             ratio_exempt_bytes: 512 << 20,
-            layers: 256,
-            document_bytes: 8 << 20,
-            header_bytes: 4 << 20,
-            archive_entries: 200_000,
-            archive_bytes: u64::MAX,
+            max_layers: 256,
+            max_document_bytes: 8 << 20,
+            max_header_bytes: 4 << 20,
+            max_archive_entries: 200_000,
+            max_archive_bytes: u64::MAX,
         }
     }
 }

@@ -97,8 +97,8 @@ pub(crate) enum ManifestOrIndex {
 
 impl ManifestOrIndex {
     pub(crate) fn parse(bytes: &[u8], name: &str) -> Result<Self> {
-        let value: serde_json::Value =
-            serde_json::from_slice(bytes).map_err(|e| malformed(name, "it is not JSON", e))?;
+        let value: serde_json::Value = serde_json::from_slice(bytes)
+            .map_err(|e| malformed_json_error(name, "it is not JSON", e))?;
         if value.get("schemaVersion").and_then(serde_json::Value::as_u64) == Some(1) {
             return Err(ImageError::malformed(
                 name,
@@ -108,11 +108,11 @@ impl ManifestOrIndex {
         if value.get("manifests").is_some() {
             serde_json::from_value(value)
                 .map(Self::Index)
-                .map_err(|e| malformed(name, "it is not an image index", e))
+                .map_err(|e| malformed_json_error(name, "it is not an image index", e))
         } else {
             serde_json::from_value(value)
                 .map(Self::Manifest)
-                .map_err(|e| malformed(name, "it is not an image manifest", e))
+                .map_err(|e| malformed_json_error(name, "it is not an image manifest", e))
         }
     }
 }
@@ -154,7 +154,7 @@ impl ImageIndex {
 }
 
 /// Pairs each layer's blob with the digest of its uncompressed archive.
-pub(crate) fn pair_layers(
+pub(crate) fn layers_with_diff_ids(
     manifest: &ImageManifest,
     config: &ConfigDocument,
     image: &str,
@@ -179,7 +179,11 @@ pub(crate) fn pair_layers(
     Ok(layers.zip(diff_ids.iter().cloned()).collect())
 }
 
-pub(crate) fn malformed(name: &str, reason: &str, source: serde_json::Error) -> ImageError {
+pub(crate) fn malformed_json_error(
+    name: &str,
+    reason: &str,
+    source: serde_json::Error,
+) -> ImageError {
     ImageError::MalformedArchive {
         entry: name.to_owned(),
         reason: reason.to_owned(),

@@ -39,7 +39,7 @@ impl Platform {
             // Variants for newer processors rank below the baseline variant, which is the most widely tested.
             ("amd64", "amd64", variant) => {
                 let level = AMD64_LEVELS.iter().position(|level| *level == variant)?;
-                (level < processor_level()).then_some(AMD64_LEVELS.len() as u8 - level as u8)
+                (level < supported_amd64_levels()).then_some(AMD64_LEVELS.len() as u8 - level as u8)
             }
             ("amd64", "386", _) => Some(10),
             ("arm64", "arm64", variant) => (variant.is_empty() || variant == "v8").then_some(0),
@@ -53,11 +53,12 @@ impl Platform {
 }
 
 const UNSPECIFIED_RANK: u8 = 100;
+/// The x86-64 microarchitecture levels above the baseline, as image variants name them.
 const AMD64_LEVELS: [&str; 3] = ["v2", "v3", "v4"];
 
 /// Returns how many of `AMD64_LEVELS` this processor supports.
 #[cfg(target_arch = "x86_64")]
-fn processor_level() -> usize {
+fn supported_amd64_levels() -> usize {
     use std::is_x86_feature_detected as has;
     let levels = [
         has!("popcnt") && has!("sse4.2") && has!("ssse3") && has!("cmpxchg16b"),
@@ -77,7 +78,7 @@ fn processor_level() -> usize {
 }
 
 #[cfg(not(target_arch = "x86_64"))]
-fn processor_level() -> usize {
+fn supported_amd64_levels() -> usize {
     0
 }
 

@@ -19,7 +19,9 @@ use crate::config::ConfigDocument;
 use crate::digest::Digest;
 use crate::error::{ImageError, IoContext, Result};
 use crate::image::Image;
-use crate::manifest::{Descriptor, ImageManifest, MAX_INDEX_DEPTH, ManifestOrIndex, pair_layers};
+use crate::manifest::{
+    Descriptor, ImageManifest, MAX_INDEX_DEPTH, ManifestOrIndex, layers_with_diff_ids,
+};
 use crate::platform::Platform;
 use crate::reference::ImageReference;
 use crate::registry::RegistryClient;
@@ -41,7 +43,7 @@ const MAX_PARALLEL_LAYERS: usize = 16;
 
 /// Resolves a reference to its current digest. For a multi-platform image this is the digest of the index, so that
 /// nodes of every platform can pull by it.
-pub(crate) async fn resolve(
+pub(crate) async fn resolve_digest(
     store: &StoreInner,
     reference: &ImageReference,
     options: &RegistryOptions,
@@ -54,7 +56,7 @@ pub(crate) async fn resolve(
     }
     let registry =
         RegistryClient::connect(reference, options, auth, &store.pulls.rate_limits).await?;
-    registry.resolve_digest(store.layout.limits.document_bytes).await
+    registry.resolve_digest(store.layout.limits.max_document_bytes).await
 }
 
 /// The state of one pull. Dropping the future of `run` cancels the pull.
@@ -72,7 +74,7 @@ struct ResolvedManifest {
     manifest: ImageManifest,
     digest: Digest,
     bytes: Vec<u8>,
-    index: Option<Digest>,
+    index_digest: Option<Digest>,
 }
 
 impl ImagePull {
@@ -97,7 +99,8 @@ impl ImagePull {
     }
 
     async fn pull_image(self) -> Result<Image> {
-        let ResolvedManifest { manifest, digest, bytes, index } = self.resolve_manifest().await?;
+        let ResolvedManifest { manifest, digest, bytes, index_digest: index } =
+            self.resolve_manifest().await?;
         self.lease.add(&digest);
         self.progress.send_modify(|p| {
             p.phase = PullPhase::Pulling;
@@ -109,12 +112,13 @@ impl ImagePull {
         let config_bytes = self.fetch_config(&manifest.config).await?;
         let config = ConfigDocument::parse(&config_bytes, &name)?;
         config.check_platform(&Platform::host(), &name)?;
-        let layers = pair_layers(&manifest, &config, &name, self.store.layout.limits.layers)?;
+        let layers =
+            layers_with_diff_ids(&manifest, &config, &name, self.store.layout.limits.max_layers)?;
         let diff_ids: Vec<Digest> = layers.iter().map(|(_, id)| id.clone()).collect();
         let mut pending = PendingLayers::new(&self.store, &self.lease);
         self.fetch_layers(layers, &mut pending).await?;
         let documents = vec![(digest.clone(), bytes), (manifest.config.digest, config_bytes)];
-        let target = RefTarget { manifest: digest, index, loaded: false };
+        let target = RefTarget { manifest: digest, index_digest: index, from_archive: false };
         self.commit_image(pending, documents, target, diff_ids).await?;
         self.progress.send_modify(|p| p.phase = PullPhase::Done);
         let reference = &self.reference;
@@ -122,7 +126,7 @@ impl ImagePull {
         self.store
             .lookup_local(reference)
             .await?
-            .ok_or_else(|| ImageError::NotFound { reference: reference.to_string() })
+            .ok_or_else(|| ImageError::NotInStore { reference: reference.to_string() })
     }
 
     /// Fetches the manifest for this node's platform.
@@ -136,7 +140,7 @@ impl ImagePull {
             match ManifestOrIndex::parse(&bytes, &image)? {
                 ManifestOrIndex::Manifest(manifest) => {
                     let index = Some(root_digest).filter(|root_digest| *root_digest != digest);
-                    return Ok(ResolvedManifest { manifest, digest, bytes, index });
+                    return Ok(ResolvedManifest { manifest, digest, bytes, index_digest: index });
                 }
                 ManifestOrIndex::Index(index) => {
                     let selected = index.select_platform(&Platform::host(), &image, |_| true)?;
@@ -151,7 +155,7 @@ impl ImagePull {
 
     /// Fetches a manifest or index. If `expected` is given, fetches by that digest and verifies it.
     async fn fetch_document(&self, expected: Option<&Digest>) -> Result<Vec<u8>> {
-        let limit = self.store.layout.limits.document_bytes;
+        let limit = self.store.layout.limits.max_document_bytes;
         let bytes = self.registry.fetch_manifest(expected, limit).await?;
         match expected {
             Some(expected) if expected.hash_with_same_algorithm(&bytes) != *expected => {
@@ -166,7 +170,7 @@ impl ImagePull {
     }
 
     async fn fetch_config(&self, descriptor: &Descriptor) -> Result<Vec<u8>> {
-        let limit = self.store.layout.limits.document_bytes;
+        let limit = self.store.layout.limits.max_document_bytes;
         if descriptor.size > limit {
             let subject = format!("the configuration of `{}`", self.reference);
             return Err(ImageError::TooLarge { subject, limit, unit: "bytes" });

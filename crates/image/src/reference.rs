@@ -59,7 +59,7 @@ impl ImageReference {
     }
 
     /// Creates the reference for an image that was imported without one.
-    pub(crate) fn unnamed(digest: &Digest) -> Self {
+    pub(crate) fn for_unnamed_image(digest: &Digest) -> Self {
         Self {
             registry: DEFAULT_REGISTRY.to_owned(),
             repository: format!("{OFFICIAL_PREFIX}imported"),

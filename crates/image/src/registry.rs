@@ -46,9 +46,9 @@ pub(crate) struct RegistryClient {
     /// The mirrors, followed by the upstream registry.
     endpoints: Vec<RegistryEndpoint>,
     /// Index of the first endpoint that has not failed.
-    current: AtomicUsize,
+    current_endpoint: AtomicUsize,
     /// Name of the credential helper, if it was queried and returned no credentials.
-    empty_helper: Option<String>,
+    helper_without_login: Option<String>,
 }
 
 /// A blob download in progress.
@@ -68,15 +68,15 @@ impl RegistryClient {
         let mut registry = Self {
             reference: reference.clone(),
             endpoints: Vec::new(),
-            current: AtomicUsize::new(0),
-            empty_helper: None,
+            current_endpoint: AtomicUsize::new(0),
+            helper_without_login: None,
         };
         let mirrors =
             if reference.registry() == DOCKER_HUB { options.mirrors.as_slice() } else { &[] };
         for mirror in mirrors {
             let name = mirror.host();
             let skip_verify = is_insecure(name, options).await;
-            let address = EndpointAddress { url: mirror.url.clone(), name, skip_verify };
+            let address = EndpointAddress { url: mirror.url.clone(), host_port: name, skip_verify };
             // The credentials are for the upstream registry and are never sent to mirrors.
             match RegistryEndpoint::new(address, reference.repository(), None, options, rate_limits)
                 .await
@@ -88,18 +88,20 @@ impl RegistryClient {
             }
         }
         let name = reference.registry();
-        let auth = match options.helpers.iter().find(|helper| helper.is_for(name)) {
-            Some(helper) => {
-                let reference = reference.to_string();
-                let credentials = helper.credentials().await;
-                let auth = credentials
-                    .map_err(|reason| ImageError::CredentialHelperFailed { reference, reason })?
-                    .or(auth);
-                registry.empty_helper = auth.is_none().then(|| helper.program().to_owned());
-                auth
-            }
-            None => auth,
-        };
+        let auth =
+            match options.credential_helpers.iter().find(|helper| helper.serves_registry(name)) {
+                Some(helper) => {
+                    let reference = reference.to_string();
+                    let credentials = helper.credentials().await;
+                    let auth = credentials
+                        .map_err(|reason| ImageError::CredentialHelperFailed { reference, reason })?
+                        .or(auth);
+                    registry.helper_without_login =
+                        auth.is_none().then(|| helper.program().to_owned());
+                    auth
+                }
+                None => auth,
+            };
         let upstream = connect_upstream(reference, options, auth, rate_limits).await;
         let upstream = upstream.map_err(|failure| registry.to_error("connecting", failure))?;
         registry.endpoints.push(upstream);
@@ -137,8 +139,8 @@ impl RegistryClient {
         let head = self
             .send_with_failover("resolving the name", &self.manifest_request(Method::HEAD, None))
             .await;
-        // Docker Hub does not count HEAD requests against its rate limit. Fall back to GET if the registry omits the
-        // digest or fails, because a HEAD response has no body with error details.
+        // Try HEAD first, because Docker Hub does not count it against its rate limit. Fall back to GET if the response
+        // has no digest header, or is an error: only a GET response has a body with the error's details.
         let header = match &head {
             Ok(response) => response.headers().get("docker-content-digest"),
             Err(
@@ -197,7 +199,7 @@ impl RegistryClient {
         action: &'static str,
         request: &RegistryRequest,
     ) -> Result<RegistryResponse> {
-        let mut index = self.current.load(Ordering::Relaxed);
+        let mut index = self.current_endpoint.load(Ordering::Relaxed);
         loop {
             let failure = match self.endpoints[index].send_with_retries(request).await {
                 Ok(response) => return Ok(response),
@@ -208,7 +210,7 @@ impl RegistryClient {
             }
             tracing::info!(mirror = %self.endpoints[index].url, error = ?failure, "mirror failed; trying the next endpoint");
             index += 1;
-            self.current.fetch_max(index, Ordering::Relaxed);
+            self.current_endpoint.fetch_max(index, Ordering::Relaxed);
         }
     }
 
@@ -228,8 +230,9 @@ impl RegistryClient {
                 ImageError::ExternalHostFailed { reference, registry, reason }
             }
             RequestFailure::NotFound(_) => ImageError::NotInRegistry { reference, registry },
-            RequestFailure::Unauthorized(response) => match &self.empty_helper {
-                // Amazon's helper returns no credentials after any error, even when its service is only busy.
+            RequestFailure::Unauthorized(response) => match &self.helper_without_login {
+                // Report a retryable helper failure instead of `Unauthorized`: Amazon's helper returns no credentials
+                // after any error, even when its service is only busy.
                 Some(helper) => {
                     let reason = format!("`{registry}` wants a login, and `{helper}` gives none");
                     ImageError::CredentialHelperFailed { reference, reason }
@@ -244,7 +247,12 @@ impl RegistryClient {
                 if retry_after.is_some() || detail.is_rate_limit() =>
             {
                 let when = retry_after.map_or_else(|| "later".to_owned(), format_delay);
-                ImageError::RegistryBusy { reference, registry, when, source: Arc::new(detail) }
+                ImageError::RegistryThrottled {
+                    reference,
+                    registry,
+                    when,
+                    source: Arc::new(detail),
+                }
             }
             RequestFailure::Transient { response: detail, .. }
             | RequestFailure::Other { response: detail, .. }
@@ -283,13 +291,14 @@ async fn connect_upstream(
     let url =
         if name == DOCKER_HUB { DOCKER_HUB_URL.to_owned() } else { format!("https://{name}") };
     if !is_insecure(name, options).await {
-        let address = EndpointAddress { url, name, skip_verify: false };
+        let address = EndpointAddress { url, host_port: name, skip_verify: false };
         return RegistryEndpoint::new(address, repository, auth, options, rate_limits).await;
     }
-    let secure = EndpointAddress { url, name, skip_verify: true };
+    let secure = EndpointAddress { url, host_port: name, skip_verify: true };
     let secure =
         RegistryEndpoint::new(secure, repository, auth.clone(), options, rate_limits).await?;
-    let plain = EndpointAddress { url: format!("http://{name}"), name, skip_verify: true };
+    let plain =
+        EndpointAddress { url: format!("http://{name}"), host_port: name, skip_verify: true };
     let plain = RegistryEndpoint::new(plain, repository, auth, options, rate_limits).await?;
     Ok(if detect_tls(&secure, &plain).await? { secure } else { plain })
 }
@@ -317,18 +326,19 @@ async fn detect_tls(
 }
 
 async fn is_insecure(registry: &str, options: &RegistryOptions) -> bool {
-    if is_loopback(registry) || options.insecure.iter().any(|i| i.matches_host(registry)) {
+    if is_loopback(registry) || options.insecure_registries.iter().any(|i| i.matches_host(registry))
+    {
         return true;
     }
     let in_insecure_cidr =
-        |ip: IpAddr| options.insecure.iter().any(|insecure| insecure.contains_ip(ip));
+        |ip: IpAddr| options.insecure_registries.iter().any(|insecure| insecure.contains_ip(ip));
     let (host, port) = split_host(registry);
     if let Ok(ip) = host.parse() {
         return in_insecure_cidr(ip);
     }
     // Only CIDR entries require a DNS lookup.
     if options
-        .insecure
+        .insecure_registries
         .iter()
         .all(|insecure| matches!(insecure, options::InsecureRegistry::Host(_)))
     {

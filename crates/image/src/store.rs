@@ -65,10 +65,10 @@ pub(crate) struct StoreInner {
 impl ImageStore {
     /// Opens or creates the store at `root` and removes the leftovers of a crash. Blocking; call it once at start-up.
     pub fn open(root: &Path) -> Result<Self> {
-        Self::open_with(root, ImageLimits::default())
+        Self::open_with_limits(root, ImageLimits::default())
     }
 
-    pub fn open_with(root: &Path, limits: ImageLimits) -> Result<Self> {
+    pub fn open_with_limits(root: &Path, limits: ImageLimits) -> Result<Self> {
         let layout = StoreLayout::open(root, limits)?;
         let refs = RefStore::load(&layout)?;
         let inner = StoreInner {
@@ -86,7 +86,7 @@ impl ImageStore {
     }
 
     /// Returns the image if it is completely present on this node.
-    pub async fn resolve_local(&self, reference: &ImageReference) -> Result<Option<Image>> {
+    pub async fn find_local(&self, reference: &ImageReference) -> Result<Option<Image>> {
         self.inner.lookup_local(reference).await
     }
 
@@ -94,14 +94,14 @@ impl ImageStore {
     /// an archive, is resolved locally without contacting a registry.
     ///
     /// Once pinned to this digest (`name:tag@sha256:…`), the reference identifies the same content on every node, and
-    /// [`Self::ensure`] needs no registry on a node that has the content.
-    pub async fn resolve(
+    /// [`Self::ensure_image`] needs no registry on a node that has the content.
+    pub async fn resolve_digest(
         &self,
         reference: &ImageReference,
         options: &RegistryOptions,
         auth: Option<RegistryCredentials>,
     ) -> Result<Digest> {
-        pull::resolve(&self.inner, reference, options, auth).await
+        pull::resolve_digest(&self.inner, reference, options, auth).await
     }
 
     /// Returns the digest and load time if the image with this reference was loaded from an archive.
@@ -112,7 +112,7 @@ impl ImageStore {
 
     /// Returns the image, pulling it first if the policy requires that. Concurrent calls for the same image share one
     /// pull and its result, using the first caller's options. `progress` receives updates while the pull runs.
-    pub async fn ensure(
+    pub async fn ensure_image(
         &self,
         reference: &ImageReference,
         policy: PullPolicy,
@@ -135,7 +135,7 @@ impl ImageStore {
             }
         }
         if policy == PullPolicy::Never {
-            return Err(ImageError::NotFound { reference: reference.to_string() });
+            return Err(ImageError::NotInStore { reference: reference.to_string() });
         }
         let key = single_flight::PullKey { reference: reference.clone(), auth };
         single_flight::pull_or_join(&self.inner, key, options, progress).await
@@ -189,7 +189,7 @@ impl ImageStore {
             if store.refs.tag(&store.layout, &source, &name)? {
                 Ok(())
             } else {
-                Err(ImageError::NotFound { reference: source.to_string() })
+                Err(ImageError::NotInStore { reference: source.to_string() })
             }
         })
         .await

@@ -68,14 +68,15 @@ pub(crate) fn unpack_layer<R: Read + Send + 'static>(
     let config = StreamConfig {
         name: layer_name.clone(),
         limits,
-        max_bytes: limits.layer_bytes,
+        max_bytes: limits.max_layer_bytes,
         hasher: DigestHasher::for_digest(&diff_id),
         cancel,
     };
-    let mut tar_reader = TarReader::new(LayerStream::open(reader, config)?, limits.header_bytes);
+    let mut tar_reader =
+        TarReader::new(LayerStream::open(reader, config)?, limits.max_header_bytes);
     let unpacked = LayerUnpacker::open(dest, limits).and_then(|mut unpacker| {
         unpacker.run(&mut tar_reader)?;
-        Ok(unpacker.record())
+        Ok(unpacker.layer_record())
     });
     // Corruption often surfaces as a malformed archive. A digest mismatch is the more accurate error in that case.
     let should_verify = match &unpacked {
@@ -126,7 +127,7 @@ impl LayerUnpacker {
         self.set_dir_times()
     }
 
-    fn record(&self) -> LayerRecord {
+    fn layer_record(&self) -> LayerRecord {
         let implicit = self.tree.implicit_dirs().iter();
         LayerRecord {
             unpacked_bytes: self.bytes,
@@ -135,10 +136,15 @@ impl LayerUnpacker {
         }
     }
 
-    /// Enforces the layer limits. One check per entry is enough, because an entry implies no more directories than its
-    /// path has components.
+    /// Enforces the layer limits. One check per entry is enough: an entry creates at most one implicit directory for
+    /// each component of its path, so it can exceed a limit only slightly.
     fn check_limits(&self) -> Result<()> {
-        let ImageLimits { layer_entries, layer_bytes, path_bytes, .. } = self.limits;
+        let ImageLimits {
+            max_layer_entries: layer_entries,
+            max_layer_bytes: layer_bytes,
+            max_path_bytes: path_bytes,
+            ..
+        } = self.limits;
         let implicit_stats = self.tree.implicit_stats();
         for (count, limit, unit) in [
             (self.entries + implicit_stats.count, layer_entries, "entries"),
@@ -331,7 +337,7 @@ fn write_extent(
 }
 
 fn link_target(meta: &EntryMetadata) -> Result<&[u8]> {
-    let target = meta.link.as_deref().unwrap_or_default();
+    let target = meta.link_target.as_deref().unwrap_or_default();
     if target.is_empty() || target.len() > 4095 || target.contains(&0) {
         return Err(ImageError::malformed(&meta.name, "it is a link with an unusable target"));
     }

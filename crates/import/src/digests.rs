@@ -25,6 +25,7 @@ pub fn repo_digest<'a>(name: &str, image: &'a Value) -> Option<RepoDigest<'a>> {
         .filter_map(|entry| json_str(entry).split_once('@'));
     let digests: Vec<&str> =
         repo_digests.filter(|(other, _)| is_same_repo(other)).map(|(_, digest)| digest).collect();
+    // A digest that differs from the image ID was recorded by a pull or a push.
     if let Some(digest) = digests.iter().copied().find(|digest| image["Id"] != *digest) {
         return Some(RepoDigest::Published(digest));
     }
@@ -39,7 +40,7 @@ pub fn repo_digest<'a>(name: &str, image: &'a Value) -> Option<RepoDigest<'a>> {
 }
 
 /// Whether Docker finds this digest in the registry without a login. Returns false if the request fails.
-pub async fn is_public(docker: &DockerReader, name: &str, digest: &str) -> bool {
+pub async fn is_in_public_registry(docker: &DockerReader, name: &str, digest: &str) -> bool {
     let path = format!("/distribution/{}/json", percent_encode(&format!("{name}@{digest}")));
     docker.get(&path).await.is_ok_and(|response| response["Descriptor"]["digest"] == digest)
 }

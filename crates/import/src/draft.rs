@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_compose::YamlNode;
 use cluster_compose::stack::STACK_LABEL as STACK;
-use cluster_input::quote::shortened;
+use cluster_input::quote::truncate_with_ellipsis;
 use serde_json::Value;
 
 use crate::fields::{JsonFields, json_str};
@@ -37,7 +37,7 @@ const COMPOSE_VERSION: &str = "3.9";
 const SECTIONS: [&str; 4] = ["networks", "volumes", "secrets", "configs"];
 const MAX_DISPLAYED_VALUE_CHARS: usize = 100;
 
-/// The generated Compose tree of an application, with the diagnostics from its conversion.
+/// The *draft* of an application: its generated Compose tree, with the diagnostics from the conversion.
 pub struct ComposeDraft {
     pub root: YamlNode,
     pub(crate) diagnostics: Vec<Diagnostic>,
@@ -166,7 +166,7 @@ impl DraftWriter<'_> {
     }
 
     /// Whether an object with these labels was created for this application.
-    fn owns(&self, labels: &Value) -> bool {
+    fn is_owned_by_app(&self, labels: &Value) -> bool {
         let (label, member_labels) = match (self.application.kind, self.application.members.first())
         {
             (ApplicationKind::Stack, Some(ApplicationMember { json, .. })) => {
@@ -199,7 +199,7 @@ impl DraftWriter<'_> {
     }
 
     /// Reports every field that is set but was not consumed by the conversion.
-    fn report_unconsumed(&mut self, path: &[&str], fields: JsonFields) {
+    fn report_unconverted(&mut self, path: &[&str], fields: JsonFields) {
         for (field, value) in fields.into_unconsumed() {
             self.diagnostics.push(Diagnostic::new(
                 Severity::Difference,
@@ -218,7 +218,7 @@ impl DraftWriter<'_> {
                 let name = json_str(&object["Name"]);
                 let is_used =
                     self.sections.get(section).is_some_and(|state| state.keys.contains_key(name));
-                if self.owns(&object["Labels"]) && !is_used {
+                if self.is_owned_by_app(&object["Labels"]) && !is_used {
                     self.diagnostics.push(Diagnostic::unused_object(section, name));
                 }
             }
@@ -229,7 +229,7 @@ impl DraftWriter<'_> {
 fn not_imported_message(field: &str, value: &Value) -> String {
     format!(
         "{field} is {} on Docker, and is not carried",
-        shortened(&value.to_string(), MAX_DISPLAYED_VALUE_CHARS)
+        truncate_with_ellipsis(&value.to_string(), MAX_DISPLAYED_VALUE_CHARS)
     )
 }
 

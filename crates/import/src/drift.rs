@@ -23,7 +23,8 @@ pub struct ParsedStack<'a> {
     pub stack: &'a Stack,
 }
 
-/// Keys that `docker update` can set, and that have no field in a service spec.
+/// Compose keys whose settings `docker update` can change on a running container. A service spec has no field for them,
+/// so they are compared in the Compose trees instead.
 const DOCKER_UPDATE_KEYS: [&str; 5] =
     ["cpu_period", "cpu_quota", "cpu_shares", "cpuset", "memswap_limit"];
 

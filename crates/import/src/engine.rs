@@ -34,7 +34,7 @@ const MAX_ERROR_MESSAGE_CHARS: usize = 1000;
 pub struct DockerReader {
     host: DockerEndpoint,
     /// The API version prefix of each path, such as `/v1.41`.
-    prefix: String,
+    version_prefix: String,
     /// The timeout for the response headers, and for each chunk of the body.
     timeout: Duration,
 }
@@ -55,9 +55,9 @@ pub type UpgradedStream = TokioIo<Upgraded>;
 
 impl DockerReader {
     pub async fn open(host: DockerEndpoint, timeout: Duration) -> Result<Self, EngineError> {
-        let mut reader = Self { host, prefix: String::new(), timeout };
+        let mut reader = Self { host, version_prefix: String::new(), timeout };
         if let Some(version) = reader.get("/version").await?["ApiVersion"].as_str() {
-            reader.prefix = format!("/v{}", percent_encode(version));
+            reader.version_prefix = format!("/v{}", percent_encode(version));
         }
         Ok(reader)
     }
@@ -74,8 +74,9 @@ impl DockerReader {
     /// Returns a copy of the client that uses API version `1.{minor}`, or `None` if the daemon's version is not newer
     /// than that.
     pub(crate) fn with_older_api(&self, minor: u32) -> Option<Self> {
-        let daemon_minor: u32 = self.prefix.strip_prefix("/v1.")?.parse().ok()?;
-        (daemon_minor > minor).then(|| Self { prefix: format!("/v1.{minor}"), ..self.clone() })
+        let daemon_minor: u32 = self.version_prefix.strip_prefix("/v1.")?.parse().ok()?;
+        (daemon_minor > minor)
+            .then(|| Self { version_prefix: format!("/v1.{minor}"), ..self.clone() })
     }
 
     pub async fn get(&self, path: &str) -> Result<Value, EngineError> {
@@ -83,7 +84,7 @@ impl DockerReader {
     }
 
     /// Gets an object, and returns `None` if Docker responds with 404.
-    pub async fn find(&self, path: &str) -> Result<Option<Value>, EngineError> {
+    pub async fn get_optional(&self, path: &str) -> Result<Option<Value>, EngineError> {
         match self.get(path).await {
             Err(error) if error.status() == Some(404) => Ok(None),
             result => result.map(Some),
@@ -122,7 +123,7 @@ impl DockerReader {
         let name = request_label(&method, path);
         let mut request = Request::builder()
             .method(method)
-            .uri(format!("{}{path}", self.prefix))
+            .uri(format!("{}{path}", self.version_prefix))
             .header(header::HOST, "docker");
         if is_upgrade {
             request = request.header(header::CONNECTION, "Upgrade").header(header::UPGRADE, "tcp");

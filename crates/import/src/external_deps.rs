@@ -68,7 +68,8 @@ pub fn report_shared_objects(
     diagnostics
 }
 
-/// Runs the checks that need the converted stack: written files, loopback ports, the Docker socket and network drivers.
+/// Runs the checks that need the converted stack. They report single-file mounts that a container writes to, loopback
+/// ports, mounts of the Docker socket, and unsupported network drivers.
 pub fn report_host_dependencies(
     application: &Application,
     root: &YamlNode,

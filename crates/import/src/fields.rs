@@ -37,7 +37,7 @@ impl JsonFields {
     }
 
     /// Discards a field if it has the given default value.
-    pub fn skip_default(&mut self, path: &str, default: impl Into<Value>) {
+    pub fn skip_if_equal(&mut self, path: &str, default: impl Into<Value>) {
         if *self.peek(path) == default.into() {
             self.take(path);
         }

@@ -16,8 +16,8 @@ use crate::{Application, ApplicationKind};
 const COMPOSE_FILE: &str = "compose.yaml";
 /// Receives the newly generated content if the user has edited the main file.
 const REGENERATED_FILE: &str = "compose.docker.yaml";
-/// The progress file of a migration (`import docker --go`). While it exists, the specs on Docker are scaled down and
-/// must not be converted.
+/// The progress file of a migration (`import docker --go`). While it exists, the application is scaled down on Docker,
+/// so the Compose file must not be regenerated: it would lose its replicas and ports.
 const PROGRESS_FILE: &str = "move.json";
 const HEADER_PREFIX: &str =
     "# Written by `clusterctl import docker`, which keeps this file once you edit it. Checksum ";
@@ -34,7 +34,7 @@ pub enum FileOrigin {
 }
 
 /// Whether `--go` has stopped the application on Docker.
-pub fn has_moved(application: &Application) -> bool {
+pub fn has_migration_started(application: &Application) -> bool {
     application.folder.join(PROGRESS_FILE).exists()
 }
 
@@ -54,7 +54,7 @@ pub fn prepare_files(application: &mut Application, root: &YamlNode) -> io::Resu
         old => Some(old?),
     };
     let origin = match old {
-        Some(_) if has_moved(application) => return Ok(FileOrigin::Generated),
+        Some(_) if has_migration_started(application) => return Ok(FileOrigin::Generated),
         Some(old)
             if is_edited(&old) && old.starts_with(checksum_header(body.as_bytes()).as_bytes()) =>
         {

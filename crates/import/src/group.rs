@@ -93,8 +93,9 @@ fn classify_container(json: &Value) -> (ApplicationKind, String, ApplicationMemb
         json: json.clone(),
         tasks: Vec::new(),
     };
-    // `compose run` sets this label to `True`. The other labels are not sufficient, because any container inherits them
-    // from an image that Compose built.
+    // Compose sets `oneoff` to `False` on a project's regular containers, and `compose run` sets it to `True`. The
+    // project and service labels alone prove nothing, because any container inherits them from an image that Compose
+    // built.
     let is_in_project = labels["com.docker.compose.oneoff"] == "False" && !member.key.is_empty();
     match json_str(&labels[PROJECT_LABEL]) {
         project if is_in_project && !project.is_empty() => {

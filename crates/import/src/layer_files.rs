@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use cluster_compose::stack::{Stack, StackService};
-use cluster_input::quote::shortened;
+use cluster_input::quote::truncate_with_ellipsis;
 use serde_json::Value;
 
 use crate::draft::Diagnostic;
@@ -81,15 +81,15 @@ fn is_ignored(path: &Path) -> bool {
         || path.iter().any(|name| IGNORED_DIR_NAMES.iter().any(|ignored| name == *ignored))
 }
 
-/// Reports the files that the stack does not provide. `has_own_files` is true if the stack comes from the project's own
-/// Compose files, which declare all its secrets and configs.
+/// Reports the files that the stack does not provide. `uses_project_files` is true if the stack comes from the
+/// project's own Compose files, which declare all its secrets and configs.
 pub fn report_layer_files(
     application: &Application,
     docker: &DockerSnapshot,
     stack: &Stack,
-    has_own_files: bool,
+    uses_project_files: bool,
 ) -> Vec<Diagnostic> {
-    let severity = if has_own_files { Severity::Note } else { Severity::Difference };
+    let severity = if uses_project_files { Severity::Note } else { Severity::Difference };
     let mut diagnostics = Vec::new();
     for ApplicationMember { id, name, key, .. } in &application.members {
         let Some(service) = stack.services.iter().find(|service| service.key == *key) else {
@@ -110,7 +110,7 @@ pub fn report_layer_files(
         };
         let lost = files.iter().map(String::as_str).filter(|file| !mounts_file_at(service, file));
         let (secrets, others): (Vec<&str>, Vec<&str>) =
-            lost.partition(|file| !has_own_files && is_secret(Path::new(*file)));
+            lost.partition(|file| !uses_project_files && is_secret(Path::new(*file)));
         for secret in secrets {
             let text = format!(
                 "{secret} was copied into {name} and would be missing here; fetch it with `docker cp {name}:{secret} \
@@ -122,7 +122,7 @@ pub fn report_layer_files(
             let text = format!(
                 "{name} has files outside its mounts, which do not move: {}; `docker diff {name}` lists all, and \
                  `docker cp` fetches those that the service needs",
-                shortened(&others.join(", "), MAX_FILE_LIST_CHARS)
+                truncate_with_ellipsis(&others.join(", "), MAX_FILE_LIST_CHARS)
             );
             diagnostics.push(Diagnostic::new(severity, &path, text));
         }

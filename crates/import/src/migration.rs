@@ -1,5 +1,5 @@
-//! The building blocks for migrating an application from Docker into a cluster and back that call neither API.
-//! User-facing messages call a migration a "move".
+//! The building blocks for migrating an application from Docker into a cluster and back. They call neither Docker's API
+//! nor the cluster's. User-facing messages call a migration a "move".
 //!
 //! *Flow.* [`instances`] determines the host and the mounts of each container. [`overrides`] and [`volume_plan`]
 //! compare these with the stack, to find settings that the Compose files lack and the directory that each volume is

@@ -57,7 +57,10 @@ impl ComposeReview<'_> {
             .collect();
         let mut has_drifted = false;
         if let Some(stack) = &stack {
-            let missing = stack.missing.iter().map(|item| (Severity::NeedsYou, item.to_string()));
+            let missing = stack
+                .missing_prerequisites
+                .iter()
+                .map(|item| (Severity::NeedsYou, item.to_string()));
             let notices = stack.notices.iter().map(|item| match item.location.as_str() {
                 "" => (Severity::Note, item.message.clone()),
                 at => (Severity::Difference, format!("{at}: {}", item.message)),
@@ -91,8 +94,8 @@ impl ComposeReview<'_> {
                 );
             }
         }
-        // Compose may have read these variables from the shell, and the application must not migrate with an empty
-        // password or path.
+        // If the containers differ from the files, Compose may have read the unset variables from the user's shell. The
+        // findings then block the migration, so that the application does not start with an empty password or path.
         let severity = if has_drifted { Severity::NeedsYou } else { Severity::Difference };
         let unset = self
             .unset_variables
@@ -131,7 +134,8 @@ impl ComposeReview<'_> {
         application.findings = findings;
     }
 
-    /// Converts the draft of a project's current containers to a stack, for drift detection.
+    /// Converts the draft (the Compose tree generated from the project's current containers) to a stack, for drift
+    /// detection.
     fn running_stack(
         &self,
         parse: &mut impl FnMut(&YamlNode) -> Result<Stack, ComposeError>,
@@ -141,7 +145,7 @@ impl ComposeReview<'_> {
             text: cluster_compose::emit(&self.draft.root),
         };
         let load_context = cluster_compose::LoadContext {
-            variables: &|_| None,
+            lookup_variable: &|_| None,
             read_file: &|_| Err(String::new()),
         };
         let mut root = cluster_compose::load(&[source], &load_context).ok()?.root;

@@ -195,8 +195,8 @@ impl DockerSnapshot {
         })
     }
 
-    /// Returns a container's image. With the containerd image store, a rebuild deletes that image; the image that now
-    /// has its name is then returned, and is the one that migrates.
+    /// Returns a container's image. With the containerd image store, a rebuild deletes the image that the container was
+    /// created from. In that case this returns the rebuilt image with the same name, which the migration uses too.
     pub(crate) fn container_image(&self, container: &Value) -> &Value {
         match self.image(json_str(&container["Image"])) {
             Value::Null => self.image(json_str(&container["Config"]["Image"])),
@@ -274,7 +274,7 @@ async fn inspect_all(
     let inspect = |name: &str| {
         let (name, path) =
             (name.to_owned(), format!("{path_prefix}{}{path_suffix}", percent_encode(name)));
-        async move { Ok(docker.find(&path).await?.map(|object| (name, object))) }
+        async move { Ok(docker.get_optional(&path).await?.map(|object| (name, object))) }
     };
     let responses = stream::iter(names).map(inspect).buffer_unordered(MAX_CONCURRENT_REQUESTS);
     responses.try_filter_map(|object| std::future::ready(Ok(object))).try_collect().await

@@ -85,7 +85,7 @@ fn load_files(files: &[impl AsRef<Path>]) -> LoadedProject {
         text: fs::read_to_string(path).unwrap(),
     };
     let sources: Vec<ComposeSource> = files.iter().map(|path| source(path.as_ref())).collect();
-    load(&sources, &LoadContext { variables: &|_| None, read_file: &|_| Err(String::new()) })
+    load(&sources, &LoadContext { lookup_variable: &|_| None, read_file: &|_| Err(String::new()) })
         .unwrap()
 }
 
@@ -93,12 +93,12 @@ fn parse_stack(application: &Application, root: &YamlNode) -> Result<Stack, Comp
     let context = StackContext {
         name: &application.name,
         dir: application.files[0].parent().unwrap(),
-        variables: &|_| None,
+        lookup_variable: &|_| None,
         profiles: &application.profiles,
-        builds: false,
-        volumes: &BTreeSet::new(),
-        services: &[],
-        prunes: false,
+        builds_images: false,
+        existing_volumes: &BTreeSet::new(),
+        deployed_services: &[],
+        prunes_services: false,
         allows_writable_secrets: true,
     };
     stack::read(root, &context)
@@ -110,7 +110,7 @@ fn import(docker: &DockerSnapshot, name: &str, dir: &Path) -> Application {
     let mut application = all.iter().find(|app| app.name == name).unwrap().clone();
     let draft = ComposeDraft::from_application(&mut application, docker);
     let origin = crate::files::prepare_files(&mut application, &draft.root).unwrap();
-    let LoadedProject { root, unset } = load_files(&application.files);
+    let LoadedProject { root, unset_variables: unset } = load_files(&application.files);
     ComposeReview::choose_profiles(&mut application, &root);
     let unreviewed = application.clone();
     let review = ComposeReview {

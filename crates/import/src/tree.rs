@@ -4,7 +4,8 @@ use std::fmt::Display;
 
 use cluster_compose::{SourceLocation, YamlMap, YamlNode, YamlValue};
 
-/// A builder for a YAML mapping. Empty values are omitted.
+/// A builder for a YAML mapping. Methods such as `string` and `number` add one key with a value of that type, and omit
+/// the key if the value is empty.
 #[derive(Clone, Debug, Default)]
 pub struct YamlMapBuilder(YamlMap);
 
@@ -39,7 +40,7 @@ impl YamlMapBuilder {
         self.string(key, bytes.map(|bytes| format_with_unit(bytes, &units)).unwrap_or_default())
     }
 
-    pub fn cores(&mut self, key: &str, nanos: Option<i64>) -> &mut Self {
+    pub fn cpu_cores(&mut self, key: &str, nanos: Option<i64>) -> &mut Self {
         self.string(key, nanos.map(|nanos| format_decimal(nanos, 9)).unwrap_or_default())
     }
 

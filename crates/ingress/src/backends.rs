@@ -25,7 +25,8 @@ pub trait ProxyBackends: Send + Sync + 'static {
         client_address: SocketAddr,
     ) -> io::Result<Box<dyn ByteStream>>;
 
-    /// Runs a deploy hook. The proxy calls this only with a key that matches the service's digest.
+    /// Runs a deploy hook: a webhook that redeploys a service. The proxy calls this only if the request's key matches
+    /// the key digest that is configured for the service.
     async fn deploy(&self, deploy: DeployHookRequest) -> DeployHookResponse;
 }
 

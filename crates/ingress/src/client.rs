@@ -33,13 +33,13 @@ pub struct ClientConnection {
     pub peer: SocketAddr,
     /// The IP address of `peer`, preformatted as a header value.
     pub peer_header: HeaderValue,
-    /// The original source address, if the connection comes from a local task and `peer` was rewritten to the node
-    /// address.
+    /// The source address before rewriting. Set only for a connection from a task on this node, whose `peer` is
+    /// replaced by the node's address.
     pub original_source: Option<IpAddr>,
     /// The server name (SNI) from the TLS handshake, or empty.
     pub server_name: String,
     /// The certificate presented in the TLS handshake. `None` for plain HTTP.
-    pub identity: Option<Arc<ServerIdentity>>,
+    pub tls_identity: Option<Arc<ServerIdentity>>,
     pub activity: ConnectionActivity,
     /// Set by a request that switched protocols. The tunnel runs after HTTP/1.1 processing has ended.
     pub tunnel: Mutex<Option<Box<UpgradeTunnel>>>,
@@ -66,7 +66,7 @@ async fn drive_connection<C: Future>(
         if let Poll::Ready(output) = connection.as_mut().poll(cx) {
             return Poll::Ready(Ok(output));
         }
-        if shared.is_retiring() {
+        if shared.is_shutting_down() {
             shutdown_since.get_or_insert_with(Instant::now);
             // Wait for the first request, because some clients fail if a connection is shut down before they have used
             // it.

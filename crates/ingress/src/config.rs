@@ -20,7 +20,7 @@ pub struct ProxyConfig {
     pub certificates: BTreeMap<String, Arc<Certificate>>,
     /// Key authorizations of ACME HTTP-01 challenges, by token.
     pub challenges: BTreeMap<String, String>,
-    /// Paused hosts, spelled as in routes, each with the message for its 503 response.
+    /// Hosts in maintenance mode, spelled as in routes, each with the message for its 503 response.
     pub paused: BTreeMap<String, String>,
     /// Networks of the proxies whose `X-Forwarded-*` headers are preserved.
     pub trusted_proxies: Vec<IpNet>,

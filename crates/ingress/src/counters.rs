@@ -24,7 +24,7 @@ impl StatusCounters {
     }
 
     /// Returns the current counts, or `None` if no request has been counted yet.
-    pub fn report(&self, service: &str, host: &str, path: &str) -> Option<RouteRequests> {
+    pub fn snapshot(&self, service: &str, host: &str, path: &str) -> Option<RouteRequests> {
         let by_class = self.0.each_ref().map(|count| count.load(Relaxed));
         (by_class != [0; 5]).then(|| RouteRequests {
             service: service.to_owned(),

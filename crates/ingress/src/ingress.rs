@@ -33,13 +33,14 @@ pub enum Scheme {
 #[derive(Clone, Debug, Default)]
 pub struct ProxyOptions {
     /// The node name shown on error pages.
-    pub node: String,
+    pub node_name: String,
     /// The directory for the access log.
     pub access_log: Option<PathBuf>,
     /// The cgroup memory limit. Above 80 % of the limit, new connections stay in the listen backlog.
     pub memory: Option<MemoryLimit>,
-    /// The source address of connections from this node's own tasks. Other nodes see the node address instead, so the
-    /// proxy replaces this address with [`ProxyConfig::node_address`] if the task connected to the node address.
+    /// The source address of connections from this node's own tasks. Proxies on other nodes see the same tasks as
+    /// coming from [`ProxyConfig::node_address`]. To match them, this proxy reports that address as the client's,
+    /// provided that the task connected to it.
     pub local_tasks_address: Option<IpAddr>,
 }
 
@@ -58,23 +59,23 @@ impl Ingress {
     ) -> Self {
         Self(Arc::new(Shared {
             backends,
-            node: options.node,
+            node_name: options.node_name,
             limits,
-            log: options.access_log.and_then(access_log::AccessLogWriter::start),
+            access_log_writer: options.access_log.and_then(access_log::AccessLogWriter::start),
             tls: tls::TlsSettings::default(),
             authenticator: BasicAuthenticator::default(),
             queue_permits: Arc::new(Semaphore::new(limits.max_queued_requests)),
-            compressors: Arc::new(Semaphore::new(reply::MAX_COMPRESSORS)),
+            compressor_permits: Arc::new(Semaphore::new(reply::MAX_COMPRESSORS)),
             upload_budget: Arc::new(memory::UploadBudget::new(options.memory.as_ref())),
-            unrouted: StatusCounters::default(),
+            unrouted_counters: StatusCounters::default(),
             local_tasks_address: options.local_tasks_address,
             retiring: CancellationToken::new(),
-            is_retiring: AtomicBool::new(false),
+            is_shutting_down: AtomicBool::new(false),
             table: Mutex::default(),
             config_lock: Mutex::default(),
             admission: options.memory.map(|limit| Mutex::new(AdmissionControl::new(limit))),
-            listeners: AtomicUsize::new(0),
-            running: TaskTracker::new(),
+            listener_count: AtomicUsize::new(0),
+            task_tracker: TaskTracker::new(),
         }))
     }
 
@@ -90,8 +91,8 @@ impl Ingress {
 
     /// Accepts connections until [`shutdown`](Self::shutdown) is called.
     pub async fn serve(&self, listener: TcpListener, scheme: Scheme) {
-        let _tracked = self.0.running.token();
-        self.0.listeners.fetch_add(1, Ordering::Relaxed);
+        let _tracked = self.0.task_tracker.token();
+        self.0.listener_count.fetch_add(1, Ordering::Relaxed);
         self.0.retiring.run_until_cancelled(self.accept_loop(&listener, scheme)).await;
         // Closing a listener resets the connections in its backlog. tokio may not have seen their readiness yet, so
         // accept them directly from the kernel.
@@ -109,18 +110,19 @@ impl Ingress {
                 }
             }
         }
-        self.0.listeners.fetch_sub(1, Ordering::Relaxed);
+        self.0.listener_count.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Shuts down gracefully: accepts the listen backlog, stops listening, and closes each connection between two
     /// requests. Returns when the last connection has closed, or after `grace`.
     pub async fn shutdown(&self, grace: Duration) {
-        self.0.is_retiring.store(true, Ordering::Release);
+        self.0.is_shutting_down.store(true, Ordering::Release);
         self.0.retiring.cancel();
-        self.0.running.close();
-        let _ = tokio::time::timeout(grace, self.0.running.wait()).await;
+        self.0.task_tracker.close();
+        let _ = tokio::time::timeout(grace, self.0.task_tracker.wait()).await;
         let shared = self.0.clone();
-        let flush = move || shared.log.as_ref().map(access_log::AccessLogWriter::flush);
+        let flush =
+            move || shared.access_log_writer.as_ref().map(access_log::AccessLogWriter::flush);
         let _ = tokio::task::spawn_blocking(flush).await;
     }
 
@@ -131,12 +133,16 @@ impl Ingress {
     }
 
     /// Returns the counts of finished requests for each current route that has any, in a stable order.
-    pub fn route_requests(&self) -> Vec<RouteRequests> {
+    pub fn request_counts_by_route(&self) -> Vec<RouteRequests> {
         let table = self.0.table();
         let routed = table.entries().filter_map(|entry| {
-            entry.requests.report(&entry.service_name, &entry.route.host, &entry.route.path)
+            entry.status_counters.snapshot(
+                &entry.service_name,
+                &entry.route.host,
+                &entry.route.path,
+            )
         });
-        self.0.unrouted.report("", "", "").into_iter().chain(routed).collect()
+        self.0.unrouted_counters.snapshot("", "", "").into_iter().chain(routed).collect()
     }
 
     async fn accept_loop(&self, listener: &TcpListener, scheme: Scheme) {
@@ -160,6 +166,6 @@ impl Ingress {
     }
 
     fn spawn_connection(&self, socket: TcpStream, scheme: Scheme) {
-        self.0.running.spawn(client::connection::serve(self.0.clone(), socket, scheme));
+        self.0.task_tracker.spawn(client::connection::serve(self.0.clone(), socket, scheme));
     }
 }

@@ -19,8 +19,8 @@ pub struct ProxyLimits {
     /// Timeout for the handshake, and for a request head counted from its first byte.
     pub head_timeout: Duration,
     pub client_idle_timeout: Duration,
-    /// Client idle timeout during shutdown. A client that has been idle this long is unlikely to send a request that
-    /// races with the close.
+    /// Client idle timeout during shutdown. Idle connections are not closed at once, because a request may be in
+    /// transit. After this much idle time, that is unlikely.
     pub shutdown_idle_timeout: Duration,
     /// Idle timeout of pooled connections to tasks. It is short because many applications close idle connections after
     /// 5 s, and a request that races with that close may be lost.

@@ -36,7 +36,7 @@ impl MemoryLimit {
     }
 
     /// Returns whether usage is above 80 % of the limit, or `None` if the cgroup has no limit.
-    fn is_nearly_reached(&self) -> Option<bool> {
+    fn is_above_threshold(&self) -> Option<bool> {
         let threshold = read_number(&self.limit)? / 5 * 4;
         let used = read_number(&self.usage)?;
         if used <= threshold {
@@ -66,7 +66,8 @@ impl UploadBudget {
         Self { free: total.into(), reserve: total / 2 }
     }
 
-    /// Takes up to `requested` bytes and returns the number granted. The reserve is used only to grant up to `minimum`.
+    /// Takes up to `requested` bytes and returns the number granted. Only the first `minimum` bytes may come from the
+    /// reserve, which is the last half of the budget.
     pub fn take(&self, requested: u32, minimum: u32) -> u32 {
         let grant =
             |free: u32| free.saturating_sub(self.reserve).max(minimum).min(requested).min(free);
@@ -103,7 +104,7 @@ impl AdmissionControl {
     pub fn has_capacity(&mut self, connections: usize) -> bool {
         if self.checked_at.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
             self.checked_at = Some(Instant::now());
-            if self.limit.is_nearly_reached() != Some(true) {
+            if self.limit.is_above_threshold() != Some(true) {
                 self.connections_at_limit = None;
             } else if self.connections_at_limit.is_none() {
                 tracing::warn!(

@@ -63,7 +63,7 @@ impl Body for ResponseBody {
         };
         match (frame, record) {
             (Some(Ok(frame)), Some(record)) => {
-                record.bytes += frame.data_ref().map_or(0, Bytes::len) as u64;
+                record.response_bytes += frame.data_ref().map_or(0, Bytes::len) as u64;
                 record.client.activity.record_progress(Instant::now());
                 Poll::Ready(Some(Ok(frame)))
             }

@@ -63,7 +63,7 @@ pub fn handle(
             Err(reply) => reply.into_response(record, is_grpc),
         };
         if is_http1
-            && (must_close || client.shared.is_retiring())
+            && (must_close || client.shared.is_shutting_down())
             && response.status() != StatusCode::SWITCHING_PROTOCOLS
         {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -87,19 +87,19 @@ async fn admit(
     let host = authority.to_str().ok().and_then(host::parse);
     let host =
         host.ok_or_else(|| LocalReply::bad_request("The host is not a valid name or address."))?;
-    let routes = table.routes(&host.name, client.identity.is_none());
+    let routes = table.routes(&host.name, client.tls_identity.is_none());
     // Set this before routing, so that the host's access log includes rejected requests.
-    record.host_entry = routes.first().cloned();
+    record.any_host_route = routes.first().cloned();
 
     let token = head.uri.path().strip_prefix(ACME_CHALLENGE_PATH);
     if let Some(key_authorization) = token.and_then(|token| table.config.challenges.get(token)) {
-        return Err(LocalReply::document(StatusCode::OK, "text/plain", key_authorization.clone()));
+        return Err(LocalReply::with_body(StatusCode::OK, "text/plain", key_authorization.clone()));
     }
-    if let Some(presented) = &client.identity {
+    if let Some(presented) = &client.tls_identity {
         // The same certificate may be configured under each of its names.
         let is_same_certificate = || {
             table
-                .identity(&host.name)
+                .tls_identity(&host.name)
                 .is_some_and(|other| other.certificate == presented.certificate)
         };
         if !presented.matches_host(&host.name) && !is_same_certificate() {
@@ -107,7 +107,7 @@ async fn admit(
         }
     }
     if head.method == Method::OPTIONS && head.uri.path() == "*" {
-        return Err(LocalReply::document(StatusCode::OK, "text/plain", String::new()));
+        return Err(LocalReply::with_body(StatusCode::OK, "text/plain", String::new()));
     }
     let path = RequestPath::parse(head.uri.path()).map_err(LocalReply::bad_request)?;
     if let Some(key) = head.uri.path().strip_prefix(hook::PATH_PREFIX) {
@@ -115,18 +115,20 @@ async fn admit(
     }
     let entry = routes.iter().find(|entry| path.matches_prefix(&entry.prefix));
     let entry = entry.ok_or_else(|| LocalReply::no_route(&host.name))?;
-    record.entry = Some(entry.clone());
+    record.matched_route = Some(entry.clone());
     let route = &entry.route;
 
     let has_certificate = |host: &str| {
         table
-            .identity(host)
+            .tls_identity(host)
             .is_some_and(|identity| identity.server_config(&client.shared.tls).is_some())
     };
     if route.tls == TlsMode::Required && !client_info.is_secure {
-        // An unknown token may belong to the task's own ACME client. CAs follow the redirect to HTTPS.
+        // An unknown token may belong to the task's own ACME client. With a certificate, the request is redirected to
+        // HTTPS below, and the CA follows that redirect to the task. Without one, the task is unreachable, so respond
+        // with 404.
         if token.is_some() && !has_certificate(&host.name) {
-            return Err(LocalReply::no_challenge());
+            return Err(LocalReply::unknown_acme_token());
         } else if route.redirect.is_none() {
             return Err(if has_certificate(&host.name) {
                 LocalReply::redirect(true, &host.name, head.uri.path(), head.uri.query())
@@ -139,7 +141,7 @@ async fn admit(
         record.is_paused = true;
         return Err(LocalReply::paused(message));
     }
-    for guard in guarding_routes(routes, &path) {
+    for guard in routes_with_access_rules(routes, &path) {
         authorize(client, guard, head, client_info, &host.name).await?;
     }
     if let Some(target) = &route.redirect {
@@ -149,7 +151,7 @@ async fn admit(
             if route.strip { path.strip_route_prefix(&entry.prefix) } else { head.uri.path() };
         return Err(LocalReply::redirect(is_https, target, path, head.uri.query()));
     }
-    if let Some(limit) = route.max_body_bytes.filter(|limit| body.length() > Some(*limit)) {
+    if let Some(limit) = route.max_body_bytes.filter(|limit| body.content_length() > Some(*limit)) {
         return Err(LocalReply::too_large(limit));
     }
     let port = host.port;
@@ -163,7 +165,7 @@ fn validate_request(head: &Parts, body: &RequestBody) -> Result<(), LocalReply> 
             LocalReply::bad_request("This is not a forward proxy: CONNECT is not supported.");
         return Err(reply.with_status(StatusCode::NOT_IMPLEMENTED));
     }
-    if headers::items(&head.headers, &header::TRANSFER_ENCODING).nth(1).is_some() {
+    if headers::list_items(&head.headers, &header::TRANSFER_ENCODING).nth(1).is_some() {
         let reply = LocalReply::bad_request("The only transfer encoding is `chunked`.");
         return Err(reply.with_status(StatusCode::NOT_IMPLEMENTED));
     }
@@ -209,7 +211,10 @@ fn authority(head: &Parts) -> Result<HeaderValue, LocalReply> {
 /// Returns the routes whose `allow` and `auth` rules apply: the route that the path matches literally, and each longer
 /// route that an application could resolve the path to. For example, the rules of `/admin` also protect `//admin` and
 /// `/Admin;x`, regardless of which route serves them.
-fn guarding_routes<'a>(routes: &'a [Arc<RouteEntry>], path: &RequestPath<'_>) -> Vec<&'a Route> {
+fn routes_with_access_rules<'a>(
+    routes: &'a [Arc<RouteEntry>],
+    path: &RequestPath<'_>,
+) -> Vec<&'a Route> {
     let is_guarded = |route: &Route| !route.auth.is_empty() || !route.allow.is_empty();
     if !routes.iter().any(|entry| is_guarded(&entry.route)) {
         return Vec::new();
@@ -217,7 +222,7 @@ fn guarding_routes<'a>(routes: &'a [Arc<RouteEntry>], path: &RequestPath<'_>) ->
     let literal = routes.iter().find(|entry| path.matches_literally(&entry.prefix));
     let applies = |entry: &&Arc<RouteEntry>| match literal {
         Some(literal) if Arc::ptr_eq(entry, literal) => true,
-        Some(literal) if entry.prefix.segments < literal.prefix.segments => false,
+        Some(literal) if entry.prefix.segment_count < literal.prefix.segment_count => false,
         _ => path.may_match(&entry.prefix),
     };
     let guarded = routes.iter().filter(|entry| is_guarded(&entry.route));
@@ -232,7 +237,7 @@ async fn authorize(
     host: &str,
 ) -> Result<(), LocalReply> {
     if !is_allowed(guard, client_info) {
-        return Err(LocalReply::not_allowed(client_info.address));
+        return Err(LocalReply::address_forbidden(client_info.address));
     }
     if guard.auth.is_empty() {
         return Ok(());
@@ -244,7 +249,7 @@ async fn authorize(
     match Box::pin(client.shared.authenticator.check(&guard.auth, &head.headers)).await {
         AuthOutcome::Accepted => Ok(()),
         AuthOutcome::Rejected => Err(LocalReply::login_required(host)),
-        AuthOutcome::Busy => Err(LocalReply::too_many_logins()),
+        AuthOutcome::QueueFull => Err(LocalReply::too_many_logins()),
     }
 }
 

@@ -19,29 +19,29 @@ use crate::{ProxyBackends, access_log, lock, tls};
 pub struct Shared {
     pub backends: Arc<dyn ProxyBackends>,
     /// The node name shown on error pages.
-    pub node: String,
+    pub node_name: String,
     pub limits: ProxyLimits,
-    pub log: Option<access_log::AccessLogWriter>,
+    pub access_log_writer: Option<access_log::AccessLogWriter>,
     pub tls: tls::TlsSettings,
     pub authenticator: BasicAuthenticator,
     /// One permit for each request that waits for a task.
     pub queue_permits: Arc<Semaphore>,
-    pub compressors: Arc<Semaphore>,
+    pub compressor_permits: Arc<Semaphore>,
     pub upload_budget: Arc<memory::UploadBudget>,
     /// Counts the requests that matched no route.
-    pub unrouted: StatusCounters,
+    pub unrouted_counters: StatusCounters,
     pub local_tasks_address: Option<IpAddr>,
-    /// Cancelled when the proxy starts retiring, that is, when its graceful shutdown begins.
+    /// Cancelled when the proxy's graceful shutdown begins.
     pub retiring: CancellationToken,
     /// Whether graceful shutdown has begun. Unlike the token, this flag can be read without taking a lock.
-    pub is_retiring: AtomicBool,
+    pub is_shutting_down: AtomicBool,
     pub table: Mutex<Arc<RoutingTable>>,
     /// Serializes rebuilds of the routing table. Requests never wait for this lock.
     pub config_lock: Mutex<()>,
     pub admission: Option<Mutex<AdmissionControl>>,
-    pub listeners: AtomicUsize,
+    pub listener_count: AtomicUsize,
     /// Tracks the running listeners and the open connections.
-    pub running: TaskTracker,
+    pub task_tracker: TaskTracker,
 }
 
 impl Shared {
@@ -52,12 +52,12 @@ impl Shared {
     /// Whether there is enough memory for more connections and streams.
     pub fn has_free_memory(&self) -> bool {
         self.admission.as_ref().is_none_or(|admission| {
-            let listeners = self.listeners.load(Ordering::Relaxed);
-            lock(admission).has_capacity(self.running.len().saturating_sub(listeners))
+            let listeners = self.listener_count.load(Ordering::Relaxed);
+            lock(admission).has_capacity(self.task_tracker.len().saturating_sub(listeners))
         })
     }
 
-    pub fn is_retiring(&self) -> bool {
-        self.is_retiring.load(Ordering::Acquire)
+    pub fn is_shutting_down(&self) -> bool {
+        self.is_shutting_down.load(Ordering::Acquire)
     }
 }

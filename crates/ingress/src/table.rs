@@ -23,7 +23,7 @@ pub struct RoutingTable {
     routes: Arc<HostMap<Vec<Arc<RouteEntry>>>>,
     identities: Arc<HostMap<Arc<ServerIdentity>>>,
     /// The fallback certificate for clients that send no server name (SNI): a certificate for an IP address.
-    address_identity: Option<Arc<ServerIdentity>>,
+    no_sni_identity: Option<Arc<ServerIdentity>>,
     pub config: ProxyConfig,
 }
 
@@ -38,7 +38,7 @@ pub struct RouteEntry {
     pub route: Route,
     pub service_name: String,
     pub balancer: Arc<LoadBalancer>,
-    pub requests: Arc<StatusCounters>,
+    pub status_counters: Arc<StatusCounters>,
     pub prefix: path::PathPrefix,
     pub request_headers: Vec<HeaderRule>,
     pub response_headers: Vec<HeaderRule>,
@@ -81,14 +81,14 @@ impl RoutingTable {
         let routes =
             if has_same_routes { self.routes.clone() } else { index_routes(&config, &services) };
         let (identities, address_identity) = if config.certificates == self.config.certificates {
-            (self.identities.clone(), self.address_identity.clone())
+            (self.identities.clone(), self.no_sni_identity.clone())
         } else {
             let identities = self.index_identities(&config.certificates);
             let address = config.certificates.keys().find(|host| host.parse::<IpAddr>().is_ok());
             let address_identity = address.and_then(|host| identities.find(host).cloned());
             (identities, address_identity)
         };
-        Self { services, routes, identities, address_identity, config }
+        Self { services, routes, identities, no_sni_identity: address_identity, config }
     }
 
     pub fn close_removed_services(&self, next: &Self) {
@@ -120,17 +120,17 @@ impl RoutingTable {
         self.routes.find(host).or_else(catch_all).map_or(&[], Vec::as_slice)
     }
 
-    pub fn identity(&self, host: &str) -> Option<&Arc<ServerIdentity>> {
+    pub fn tls_identity(&self, host: &str) -> Option<&Arc<ServerIdentity>> {
         self.identities.find(host)
     }
 
     /// Returns the certificate for a client without SNI, which connected to an IP address. Behind NAT that address
     /// differs from `local`, so fall back to another IP address certificate.
     pub fn identity_without_sni(&self, local: IpAddr) -> Option<&Arc<ServerIdentity>> {
-        self.identities.exact.get(&local.to_string()).or(self.address_identity.as_ref())
+        self.identities.exact.get(&local.to_string()).or(self.no_sni_identity.as_ref())
     }
 
-    pub fn trusts(&self, address: IpAddr) -> bool {
+    pub fn is_trusted_proxy(&self, address: IpAddr) -> bool {
         networks_contain(&self.config.trusted_proxies, address)
     }
 
@@ -166,8 +166,8 @@ fn index_routes(
         for entry in service_entry.entries.iter() {
             let list =
                 routes.entry_by_pattern(&entry.route.host).or_insert_with(|| Vec::with_capacity(1));
-            let index =
-                list.partition_point(|other| other.prefix.segments >= entry.prefix.segments);
+            let index = list
+                .partition_point(|other| other.prefix.segment_count >= entry.prefix.segment_count);
             list.insert(index, entry.clone());
         }
     }
@@ -179,7 +179,7 @@ impl ServiceEntry {
         let balancer = old.map_or_else(|| LoadBalancer::new(id), |old| old.balancer.clone());
         let old_entries = old.iter().flat_map(|old| old.entries.iter());
         let counters: HashMap<_, _> = old_entries
-            .map(|old| ((&old.route.host, &old.route.path), old.requests.clone()))
+            .map(|old| ((&old.route.host, &old.route.path), old.status_counters.clone()))
             .collect();
         balancer.update_tasks(service);
         let entry = |route: &Route| {
@@ -187,7 +187,10 @@ impl ServiceEntry {
                 route: route.clone(),
                 service_name: service.name.clone(),
                 balancer: balancer.clone(),
-                requests: counters.get(&(&route.host, &route.path)).cloned().unwrap_or_default(),
+                status_counters: counters
+                    .get(&(&route.host, &route.path))
+                    .cloned()
+                    .unwrap_or_default(),
                 prefix: path::PathPrefix::new(&route.path),
                 request_headers: parse_header_rules(route, &route.request_headers),
                 response_headers: parse_header_rules(route, &route.response_headers),

@@ -77,7 +77,8 @@ impl OutgoingRequest {
     fn relay_interim_responses(&self, request: &mut Request<UploadBody>) {
         let send_body = self.upload.as_ref().and_then(ReplayableUpload::continue_callback);
         if request.headers().contains_key(header::EXPECT) {
-            // A task that rejects the upload may not expect the body, and could parse it as another request.
+            // With `Expect`, the body may never be sent. A task that rejects the upload could then confuse the body
+            // with the next request, so the connection must not be reused.
             request.headers_mut().append(header::CONNECTION, HeaderValue::from_static("close"));
         }
         let responder = self.responder.clone();
@@ -134,13 +135,14 @@ pub async fn send(
     let mut selection = TaskSelection::new(record.started_at + shared.limits.queue_timeout);
     let mut has_retried = false;
     loop {
-        let Some(lease) = entry.balancer.pick(&outgoing.sticky_cookies, &selection.tried) else {
+        let Some(lease) = entry.balancer.pick(&outgoing.sticky_cookies, &selection.failed_tasks)
+        else {
             Box::pin(selection.wait(shared, entry)).await?;
             continue;
         };
         record.task = Some(lease.task.clone());
         let pool = &lease.task.pool;
-        let idle = selection.may_reuse.then(|| pool.take(entry.route.port, outgoing)).flatten();
+        let idle = selection.may_use_pool.then(|| pool.take(entry.route.port, outgoing)).flatten();
         let is_reused = idle.is_some();
         let connection = match idle {
             Some(connection) => Some(connection),
@@ -172,7 +174,7 @@ pub async fn send(
             None => {}
         }
         if is_reused && matches!(failure, AttemptError::ClosedBeforeResponse) {
-            pool.unmark_persistent(entry.route.port);
+            pool.unmark_keep_alive(entry.route.port);
         }
         match failure {
             AttemptError::Unsent
@@ -199,7 +201,7 @@ pub async fn send(
             _ => return Err(LocalReply::task_closed(service)),
         }
         // The other idle connections are probably stale too.
-        selection.may_reuse = false;
+        selection.may_use_pool = false;
         if !is_reused {
             selection.mark_failed(&lease.task);
         }
@@ -226,15 +228,15 @@ async fn send_attempt(
         };
     match connection {
         TaskConnection::Http1(connection) => {
-            header_case::restore(&outgoing.headers, request.extensions_mut());
+            header_case::use_conventional_case(&outgoing.headers, request.extensions_mut());
             outgoing.relay_interim_responses(&mut request);
             let mut reads = 0;
             let mut response = pin!(connection.send(request));
             poll_fn(|cx| {
                 let response = connection.poll_response(cx, response.as_mut());
-                if response.is_pending() && reads != connection.reads() {
+                if response.is_pending() && reads != connection.read_count() {
                     // Interim responses count as activity.
-                    reads = connection.reads();
+                    reads = connection.read_count();
                     let now = Instant::now();
                     idle_timeout.record_activity(now);
                     client.activity.record_progress(now);
@@ -259,8 +261,8 @@ async fn send_attempt(
 struct TaskSelection {
     deadline: Instant,
     /// The tasks that have failed since the last back-off.
-    tried: Vec<Arc<TaskEndpoint>>,
-    may_reuse: bool,
+    failed_tasks: Vec<Arc<TaskEndpoint>>,
+    may_use_pool: bool,
     backoff: Duration,
     /// The permit that the request holds while it is queued.
     queue_permit: Option<QueuePermit>,
@@ -270,8 +272,8 @@ impl TaskSelection {
     fn new(deadline: Instant) -> Self {
         Self {
             deadline,
-            tried: Vec::new(),
-            may_reuse: true,
+            failed_tasks: Vec::new(),
+            may_use_pool: true,
             backoff: INITIAL_BACKOFF,
             queue_permit: None,
         }
@@ -279,7 +281,7 @@ impl TaskSelection {
 
     fn mark_failed(&mut self, task: &Arc<TaskEndpoint>) {
         task.penalize();
-        self.tried.push(task.clone());
+        self.failed_tasks.push(task.clone());
     }
 
     async fn connect(
@@ -293,7 +295,7 @@ impl TaskSelection {
         if now >= self.deadline {
             return None;
         }
-        let has_alternatives = entry.balancer.task_count() > self.tried.len() + 1;
+        let has_alternatives = entry.balancer.task_count() > self.failed_tasks.len() + 1;
         let connect_deadline = now + shared.limits.connect_timeout;
         let deadline =
             if has_alternatives { connect_deadline } else { self.deadline.max(connect_deadline) };
@@ -309,7 +311,7 @@ impl TaskSelection {
             .ok()?;
         let connection = if outgoing.is_http2 {
             let connection = Http2Connection::start(stream, port).await?;
-            task.pool.add_shared(connection.clone(), shared.limits.pool_idle_timeout);
+            task.pool.add_http2(connection.clone(), shared.limits.pool_idle_timeout);
             TaskConnection::Http2(connection)
         } else {
             TaskConnection::Http1(Http1Connection::start(stream, port).await?)
@@ -324,7 +326,7 @@ impl TaskSelection {
             0 => LocalReply::no_ready_task(&entry.service_name),
             _ => LocalReply::no_reachable_task(&entry.service_name),
         };
-        let changed = balancer.changed.notified();
+        let changed = balancer.tasks_changed.notified();
         let now = Instant::now();
         if now >= self.deadline || !balancer.had_task_within(shared.limits.recent_task_window) {
             return Err(unavailable());
@@ -334,13 +336,13 @@ impl TaskSelection {
                 Some(balancer.enqueue(&shared.queue_permits).ok_or_else(unavailable)?);
         }
         // A task may have been added since the last pick.
-        if balancer.pick(&[], &self.tried).is_none() {
+        if balancer.pick(&[], &self.failed_tasks).is_none() {
             let has_tasks = balancer.task_count() > 0;
             let until =
                 if has_tasks { self.deadline.min(now + self.backoff) } else { self.deadline };
             let _ = timeout_at(until, changed).await;
             self.backoff = (2 * self.backoff).min(MAX_BACKOFF);
-            self.tried.clear();
+            self.failed_tasks.clear();
         }
         Ok(())
     }

@@ -22,12 +22,12 @@ enum CertificateError {
 pub struct TlsSettings {
     provider: Arc<CryptoProvider>,
     /// Sessions are resumed with tickets, which need no server-side memory.
-    tickets: Option<Arc<dyn ProducesTickets>>,
+    ticketer: Option<Arc<dyn ProducesTickets>>,
 }
 
 impl Default for TlsSettings {
     fn default() -> Self {
-        Self { provider: Arc::new(ring::default_provider()), tickets: ring::Ticketer::new().ok() }
+        Self { provider: Arc::new(ring::default_provider()), ticketer: ring::Ticketer::new().ok() }
     }
 }
 
@@ -72,7 +72,7 @@ impl ServerIdentity {
             .with_single_cert(chain.collect::<Result<_, _>>()?, key)?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         config.session_storage = Arc::new(NoServerSessionStorage {});
-        if let Some(tickets) = &settings.tickets {
+        if let Some(tickets) = &settings.ticketer {
             config.ticketer = tickets.clone();
         }
         Ok(Arc::new(config))

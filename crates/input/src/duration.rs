@@ -10,7 +10,7 @@ const UNITS: [(u64, &str, &str); 5] = [
 ];
 
 /// Formats milliseconds without loss, in the syntax that flags accept: `1m30s500ms`, `90days`.
-pub fn exact(ms: u64) -> String {
+pub fn format_exact(ms: u64) -> String {
     let (mut rest, mut parts) = (ms, Vec::new());
     for (length, suffix, name) in UNITS {
         let count = rest / length;
@@ -24,7 +24,7 @@ pub fn exact(ms: u64) -> String {
 }
 
 /// Formats milliseconds in the largest unit that fits, rounded down: `0 seconds`, `1 minute`, `3 days`.
-pub fn rounded(ms: u64) -> String {
+pub fn format_rounded(ms: u64) -> String {
     let [day, hour, minute, second, _] = UNITS;
     let (length, _, name) =
         [day, hour, minute].into_iter().find(|(length, ..)| ms >= *length).unwrap_or(second);
@@ -38,17 +38,17 @@ mod tests {
 
     #[test]
     fn exact_lists_every_nonzero_unit() {
-        assert_eq!(exact(0), "0s");
-        assert_eq!(exact(90_500), "1m30s500ms");
-        assert_eq!(exact(90_000_000), "1day1h");
-        assert_eq!(exact(90 * 86_400_000), "90days");
+        assert_eq!(format_exact(0), "0s");
+        assert_eq!(format_exact(90_500), "1m30s500ms");
+        assert_eq!(format_exact(90_000_000), "1day1h");
+        assert_eq!(format_exact(90 * 86_400_000), "90days");
     }
 
     #[test]
     fn rounded_uses_the_largest_whole_unit() {
-        assert_eq!(rounded(999), "0 seconds");
-        assert_eq!(rounded(119_999), "1 minute");
-        assert_eq!(rounded(7_200_000), "2 hours");
-        assert_eq!(rounded(400 * 86_400_000), "400 days");
+        assert_eq!(format_rounded(999), "0 seconds");
+        assert_eq!(format_rounded(119_999), "1 minute");
+        assert_eq!(format_rounded(7_200_000), "2 hours");
+        assert_eq!(format_rounded(400 * 86_400_000), "400 days");
     }
 }

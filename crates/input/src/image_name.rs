@@ -147,7 +147,7 @@ fn check_repository(repository: &str) -> Result<(), &'static str> {
     if repository.contains(':') {
         return Err("there is more than one tag");
     }
-    if repository.split('/').all(is_component) {
+    if repository.split('/').all(is_valid_path_component) {
         Ok(())
     } else {
         Err("a repository name is made of lower-case letters and digits, \
@@ -156,7 +156,7 @@ fn check_repository(repository: &str) -> Result<(), &'static str> {
 }
 
 /// Returns whether `text` consists of alphanumeric runs joined by one `.`, one or two `_`, or any number of `-`.
-fn is_component(text: &str) -> bool {
+fn is_valid_path_component(text: &str) -> bool {
     let alnum = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let bytes = text.as_bytes();
     let (Some(first), Some(last)) = (bytes.first(), bytes.last()) else {

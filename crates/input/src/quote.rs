@@ -14,7 +14,7 @@ pub fn one_line(text: &str) -> String {
 }
 
 /// Truncates the text to at most `width` characters, and marks a truncation with an ellipsis.
-pub fn shortened(text: &str, width: usize) -> String {
+pub fn truncate_with_ellipsis(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.to_owned();
     }
@@ -25,7 +25,7 @@ pub fn shortened(text: &str, width: usize) -> String {
 
 /// Prepares user input for an error message: on one line, and truncated.
 pub fn excerpt(text: &str) -> String {
-    shortened(&one_line(text), 60)
+    truncate_with_ellipsis(&one_line(text), 60)
 }
 
 #[cfg(test)]
@@ -35,7 +35,7 @@ mod tests {
     #[test]
     fn text_is_escaped_and_truncated() {
         assert_eq!(one_line("a\nb\x1b[2Jc\n"), "a b\\u{1b}[2Jc");
-        assert_eq!(shortened("abcdef", 4), "abc…");
-        assert_eq!(shortened("abcd", 4), "abcd");
+        assert_eq!(truncate_with_ellipsis("abcdef", 4), "abc…");
+        assert_eq!(truncate_with_ellipsis("abcd", 4), "abcd");
     }
 }

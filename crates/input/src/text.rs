@@ -44,7 +44,7 @@ pub fn read(source: impl Read, max_bytes: u64) -> io::Result<String> {
 
 /// Finds the word that starts with `prefix`, ignoring case, in pasted text that may be quoted or be a whole command.
 /// Returns the trimmed text if there is no such word.
-pub fn find_word<'a>(text: &'a str, prefix: &str) -> &'a str {
+pub fn find_prefixed_word<'a>(text: &'a str, prefix: &str) -> &'a str {
     let is_separator = |c: char| c.is_whitespace() || "=\"'`\u{201c}\u{201d}\u{201e}".contains(c);
     let has_prefix = |word: &&str| {
         word.split_at_checked(prefix.len())
@@ -126,9 +126,9 @@ mod tests {
     #[test]
     fn word_is_found_in_pasted_text() {
         for text in ["KEY-1-x\n", "\"key-1-x\"", "join --token=KEY-1-x 10.0.0.1", " KEY-1-x"] {
-            assert!(find_word(text, "KEY-1-").eq_ignore_ascii_case("KEY-1-x"), "{text}");
+            assert!(find_prefixed_word(text, "KEY-1-").eq_ignore_ascii_case("KEY-1-x"), "{text}");
         }
-        assert_eq!(find_word(" other \n", "KEY-1-"), "other");
+        assert_eq!(find_prefixed_word(" other \n", "KEY-1-"), "other");
     }
 
     #[test]

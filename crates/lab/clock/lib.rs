@@ -15,7 +15,7 @@ use core::sync::atomic::{AtomicI64, Ordering};
 #[repr(C)]
 pub struct Time {
     seconds: i64,
-    /// Nanoseconds in a `timespec`, microseconds in a `timeval`.
+    /// The fraction of a second: nanoseconds in a `timespec`, microseconds in a `timeval`.
     rest: i64,
 }
 
@@ -29,7 +29,8 @@ const CLOCK_GETTIME: c_long = 228;
 #[cfg(target_arch = "aarch64")]
 const CLOCK_GETTIME: c_long = 113;
 
-/// Ids of the wall clocks, the only clocks that are shifted: REALTIME, REALTIME_COARSE, REALTIME_ALARM and TAI.
+/// Ids of the wall clocks (the clocks that give the date): REALTIME, REALTIME_COARSE, REALTIME_ALARM and TAI. Only
+/// these clocks are shifted.
 const DATES: [c_int; 4] = [0, 5, 8, 11];
 /// Marks that the offset has not been read from the environment yet.
 const UNREAD: i64 = i64::MIN;

@@ -17,15 +17,15 @@ pub(crate) fn check_binaries(options: &LabOptions) -> Result<()> {
             ));
         }
     }
-    check_tools(options)
+    check_helper_and_tools(options)
 }
 
 /// Checks for the helper binary (normally `clusterctl`), `ip` and `nft`.
-pub(crate) fn check_tools(options: &LabOptions) -> Result<()> {
-    if !options.helper.is_file() {
-        let dir = options.helper.parent().unwrap_or(&options.bin_dir);
+pub(crate) fn check_helper_and_tools(options: &LabOptions) -> Result<()> {
+    if !options.helper_binary.is_file() {
+        let dir = options.helper_binary.parent().unwrap_or(&options.bin_dir);
         return Err(missing_binary_error(
-            &options.helper.display().to_string(),
+            &options.helper_binary.display().to_string(),
             &install_hint(dir, "clusterctl"),
         ));
     }

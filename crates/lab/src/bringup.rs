@@ -15,7 +15,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::binaries::{check_binaries, check_tools};
+use crate::binaries::{check_binaries, check_helper_and_tools};
 use crate::daemons::{
     bootstrap_args, daemon_env, manager_address, manager_argv, worker_argv, write_context,
 };
@@ -45,7 +45,7 @@ pub(crate) fn up(options: &LabOptions) -> Result<Lab> {
 
 /// Creates a lab by calling `build`, and removes the lab if that fails.
 fn create_lab(options: &LabOptions, build: impl FnOnce(&Lab) -> Result<()>) -> Result<Lab> {
-    let lab = Lab::locate(&options.base, &options.name)?;
+    let lab = Lab::locate(&options.labs_dir, &options.name)?;
     if lab.paths().load()?.is_some_and(|state| state.complete) {
         return Err(LabError::AlreadyUp { name: options.name.clone() });
     }
@@ -62,13 +62,13 @@ fn create_lab(options: &LabOptions, build: impl FnOnce(&Lab) -> Result<()>) -> R
 }
 
 /// Brings up only the simulated hosts. `argv` returns the command that each host runs as its agent.
-pub(crate) fn up_machines(
+pub(crate) fn up_hosts_only(
     options: &LabOptions,
     argv: impl Fn(&LabMachine<'_>) -> Vec<String>,
 ) -> Result<Lab> {
     require_root()?;
     options.validate()?;
-    check_tools(options)?;
+    check_helper_and_tools(options)?;
     create_lab(options, |lab| {
         let paths = lab.paths();
         let mut state = init_lab_dir(paths, options)?;
@@ -78,7 +78,7 @@ pub(crate) fn up_machines(
                 name: &node.name,
                 role: node.role,
                 address: node.address,
-                data: &data,
+                data_dir: &data,
             };
             node.argv = argv(&machine);
         }
@@ -118,7 +118,7 @@ fn build_cluster(lab: &Lab, options: &LabOptions) -> Result<()> {
 
 /// Creates the lab's directory and saves the initial state, so that the lab can be removed from this point on.
 fn init_lab_dir(paths: &LabPaths, options: &LabOptions) -> Result<LabState> {
-    create_private_dir(&options.base)?;
+    create_private_dir(&options.labs_dir)?;
     create_private_dir(&paths.root)?;
     let state = initial_state(options);
     paths.save(&state)?;
@@ -144,6 +144,7 @@ fn initial_state(options: &LabOptions) -> LabState {
             let name = format!("{role}-{n}");
             LabNode {
                 address,
+                // `cards` are the network interfaces. `hardware_of` is set only after an address change.
                 cards: Some(interfaces),
                 hardware_of: None,
                 clock_offset_ms: options.clock_offset_ms(&name),
@@ -163,17 +164,18 @@ fn initial_state(options: &LabOptions) -> LabState {
         version: LabState::VERSION,
         name: options.name.clone(),
         complete: false,
-        helper: options.helper.clone(),
+        helper: options.helper_binary.clone(),
         bin_dir: options.bin_dir.clone(),
         client,
         client_cards: Some(client_interfaces),
         nodes: managers.chain(workers).collect(),
+        // `cuts` are the network partitions, and `shapes` are the link shaping rules.
         cuts: Vec::new(),
         forwarders: Vec::new(),
         shapes: Vec::new(),
         relays: BTreeMap::new(),
-        disk: options.disk,
-        worker_disk: options.worker_disk,
+        disk: options.disk_bytes,
+        worker_disk: options.worker_disk_bytes,
         exposed: Vec::new(),
         boot_id: Some(host_boot_id()),
     }
@@ -215,7 +217,7 @@ fn bootstrap(
 
     let admin = paths.data_dir(&first.name).join("admin.json");
     let written = wait_for(BOOTSTRAP_TIMEOUT, || {
-        if driver.agent_exit(&first.name).is_some() {
+        if driver.agent_exit_status(&first.name).is_some() {
             return Some(Err(agent_exit_error(driver, paths, &first.name)));
         }
         let text = fs::read(&admin).ok()?;
@@ -283,7 +285,7 @@ fn fetch_token(lab: &Lab, driver: &NodeDriver<'_>, state: &LabState, role: &str)
     let argv = [program.as_str(), "cluster", "token", "--role", role, "--quiet"];
     let mut last_error = String::new();
     let fetched = wait_for(BOOTSTRAP_TIMEOUT, || {
-        if driver.agent_exit(first).is_some() {
+        if driver.agent_exit_status(first).is_some() {
             return Some(Err(agent_exit_error(driver, paths, first)));
         }
         match readiness::run_as_client(lab, &argv) {
@@ -316,7 +318,8 @@ fn wait_ready(
     let started = Instant::now();
     let mut unready = Vec::new();
     let result = wait_for(options.ready_timeout, || {
-        if let Some(dead) = state.nodes.iter().find(|node| driver.agent_exit(&node.name).is_some())
+        if let Some(dead) =
+            state.nodes.iter().find(|node| driver.agent_exit_status(&node.name).is_some())
         {
             return Some(Err(agent_exit_error(driver, paths, &dead.name)));
         }
@@ -343,8 +346,8 @@ fn wait_ready(
 }
 
 fn agent_exit_error(driver: &NodeDriver<'_>, paths: &LabPaths, node: &str) -> LabError {
-    let status = driver.agent_exit(node).unwrap_or_else(|| "ended".to_owned());
-    LabError::NodeInit {
+    let status = driver.agent_exit_status(node).unwrap_or_else(|| "ended".to_owned());
+    LabError::StartFailed {
         node: node.to_owned(),
         reason: format!("its agent {status}; the end of its log:\n{}", log_tail(paths, node)),
     }

@@ -25,7 +25,7 @@ const DESTROY_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct CgroupHierarchy {
     /// Mount point of the hierarchy in which the lab places, lists and freezes processes.
     main_mount: PathBuf,
-    unified: bool,
+    is_v2: bool,
     /// All cgroup mount points. The runtime may have created cgroups in any of them.
     all_mounts: Vec<PathBuf>,
 }
@@ -58,7 +58,7 @@ impl CgroupHierarchy {
             }
         }
         let is_unified = freezer.is_none();
-        Some(Self { main_mount: freezer.or(unified)?, unified: is_unified, all_mounts })
+        Some(Self { main_mount: freezer.or(unified)?, is_v2: is_unified, all_mounts })
     }
 
     fn cgroup_dir(&self, relative: &str) -> PathBuf {
@@ -69,7 +69,7 @@ impl CgroupHierarchy {
     pub(crate) fn create(&self, lab: &str, node: &str, leaf: &str) -> Result<PathBuf> {
         let dir = self.cgroup_dir(&node_path(lab, node)).join(leaf);
         fs::create_dir_all(&dir).map_err(|source| LabError::file("creating", &dir, source))?;
-        if self.unified {
+        if self.is_v2 {
             self.enable_controllers(&node_path(lab, node));
         }
         Ok(dir)
@@ -88,9 +88,9 @@ impl CgroupHierarchy {
     }
 
     /// Freezes or thaws all processes of the node, and waits until the change has taken effect.
-    pub(crate) fn freeze(&self, lab: &str, node: &str, frozen: bool) -> Result<()> {
+    pub(crate) fn set_frozen(&self, lab: &str, node: &str, frozen: bool) -> Result<()> {
         let dir = self.cgroup_dir(&node_path(lab, node));
-        let (file, value) = match (self.unified, frozen) {
+        let (file, value) = match (self.is_v2, frozen) {
             (true, true) => ("cgroup.freeze", "1"),
             (true, false) => ("cgroup.freeze", "0"),
             (false, true) => ("freezer.state", "FROZEN"),
@@ -106,7 +106,7 @@ impl CgroupHierarchy {
             }
             // With v1, a concurrent fork can leave the cgroup in FREEZING forever. Writing the state again resolves
             // that.
-            if self.unified { None } else { write().err().map(Err) }
+            if self.is_v2 { None } else { write().err().map(Err) }
         });
         result.unwrap_or_else(|| {
             let operation = format!("{} of {node}", if frozen { "freezing" } else { "thawing" });
@@ -121,7 +121,7 @@ impl CgroupHierarchy {
     /// Returns whether the whole node is frozen, or false if its cgroup does not exist.
     pub(crate) fn is_frozen(&self, lab: &str, node: &str) -> bool {
         let dir = self.cgroup_dir(&node_path(lab, node));
-        if self.unified {
+        if self.is_v2 {
             let events = fs::read_to_string(dir.join("cgroup.events")).unwrap_or_default();
             events.lines().any(|line| line == "frozen 1")
         } else {
@@ -176,7 +176,7 @@ impl CgroupHierarchy {
     }
 
     /// Returns the lab's cgroup directories that still exist in any hierarchy.
-    pub(crate) fn leftovers(&self, lab: &str) -> Vec<PathBuf> {
+    pub(crate) fn leftover_dirs(&self, lab: &str) -> Vec<PathBuf> {
         let dirs = self.all_mounts.iter().map(|mount| mount.join(ROOT_CGROUP).join(lab));
         dirs.filter(|dir| dir.exists()).collect()
     }
@@ -250,7 +250,7 @@ mod tests {
     fn freezer_is_used_on_v1_and_hybrid_hosts() {
         let hierarchy = CgroupHierarchy::parse(V1).unwrap();
         assert_eq!(hierarchy.main_mount, Path::new("/sys/fs/cgroup/freezer"));
-        assert!(!hierarchy.unified);
+        assert!(!hierarchy.is_v2);
         assert_eq!(hierarchy.all_mounts.len(), 3);
     }
 
@@ -258,7 +258,7 @@ mod tests {
     fn unified_hierarchy_is_used_on_v2_hosts() {
         let hierarchy = CgroupHierarchy::parse(V2).unwrap();
         assert_eq!(hierarchy.main_mount, Path::new("/sys/fs/cgroup"));
-        assert!(hierarchy.unified);
+        assert!(hierarchy.is_v2);
         assert!(CgroupHierarchy::parse("22 27 0:21 / /proc rw - proc proc rw\n").is_none());
     }
 }

@@ -26,7 +26,7 @@ const CLOSE_RANGE_CLOEXEC: libc::c_uint = 4;
 /// The steps that a child performs before exec, in field order.
 pub(crate) struct ChildSetup {
     new_session: bool,
-    cgroup: Option<OwnedFd>,
+    cgroup_procs: Option<OwnedFd>,
     namespaces: Vec<(OwnedFd, CloneFlags)>,
     unshare_flags: CloneFlags,
     /// Source and target of a bind mount. It requires a private mount namespace.
@@ -38,7 +38,7 @@ impl Default for ChildSetup {
         let unshare_flags = CloneFlags::empty();
         Self {
             new_session: false,
-            cgroup: None,
+            cgroup_procs: None,
             namespaces: Vec::new(),
             unshare_flags,
             bind_mount: None,
@@ -54,10 +54,11 @@ impl ChildSetup {
     }
 
     /// Joins the cgroup at `dir`.
-    pub fn cgroup(mut self, dir: &Path) -> Result<Self> {
+    pub fn join_cgroup(mut self, dir: &Path) -> Result<Self> {
         let path = dir.join("cgroup.procs");
         let file = File::options().write(true).open(&path);
-        self.cgroup = Some(file.map_err(|source| LabError::file("opening", path, source))?.into());
+        self.cgroup_procs =
+            Some(file.map_err(|source| LabError::file("opening", path, source))?.into());
         Ok(self)
     }
 
@@ -100,7 +101,7 @@ impl ChildSetup {
                 libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, CLOSE_RANGE_CLOEXEC)
             };
         }
-        if let Some(fd) = &self.cgroup {
+        if let Some(fd) = &self.cgroup_procs {
             nix::unistd::write(fd, b"0")?;
         }
         for (fd, kind) in &self.namespaces {

@@ -17,13 +17,13 @@ pub(crate) fn is_skew_supported() -> bool {
 }
 
 /// Writes the library to the current node's /run.
-pub(crate) fn install() -> io::Result<()> {
+pub(crate) fn install_library() -> io::Result<()> {
     fs::write(LIBRARY_PATH, LIBRARY)?;
     fs::set_permissions(LIBRARY_PATH, Permissions::from_mode(0o755))
 }
 
 /// Returns the environment variables that shift the clock of a process by `offset_ms`.
-pub(crate) fn environment(offset_ms: i64) -> Vec<(&'static str, String)> {
+pub(crate) fn skew_env_vars(offset_ms: i64) -> Vec<(&'static str, String)> {
     match offset_ms {
         0 => Vec::new(),
         _ => vec![("LD_PRELOAD", LIBRARY_PATH.to_owned()), (OFFSET_ENV_VAR, offset_ms.to_string())],

@@ -1,8 +1,8 @@
 //! Sandboxes a lab's managers as their systemd unit (`deploy/systemd`) does, but without systemd.
 //!
-//! *Flow.* A node's init process starts `__confine DATA -- PROGRAM ARG…` instead of the agent. That command restricts
-//! the file system view (`mounts.rs`), switches to a user without capabilities, installs a seccomp filter
-//! (`syscalls.rs`), and then executes the program under the same pid.
+//! *Flow.* A node's init process starts `__confine DATA -- PROGRAM ARG…` instead of the manager, where `DATA` is the
+//! manager's data directory. That command restricts the file system view (`mounts.rs`), switches to a user without
+//! capabilities, installs a seccomp filter (`syscalls.rs`), and then executes the program under the same pid.
 //!
 //! The tests below list the unit's settings that are not applied here, with the reasons.
 
@@ -63,8 +63,8 @@ fn prepare_data_dir(data_dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Changes the owner recursively. The directory itself comes last, so that the next start repeats a run that a
-/// power-off interrupted.
+/// Changes the owner recursively. The directory itself comes last, because its owner marks the work as complete: if a
+/// power-off interrupts this function, the next start runs it again.
 fn chown_recursive(path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path)?.is_dir() {
         fs::read_dir(path)?.try_for_each(|entry| chown_recursive(&entry?.path()))?;

@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::error::{LabError, Result};
 use crate::node::container_cgroup;
 use crate::options::LabOptions;
-use crate::state::{LabNode, LabPaths, write_private};
+use crate::state::{LabNode, LabPaths, write_root_only};
 
 const MANAGER_PORT: u16 = 7100;
 /// The run directory is in each node's private /run, so all nodes can use the same path.
@@ -40,7 +40,7 @@ pub(crate) fn manager_argv(options: &LabOptions, paths: &LabPaths, node: &LabNod
 }
 
 /// Returns the arguments for the manager that bootstraps the cluster. They must come last, because a rejoin replaces
-/// them with `--join`.
+/// everything from `--bootstrap` onwards with `--join` arguments.
 pub(crate) fn bootstrap_args(options: &LabOptions) -> Vec<String> {
     let mut args = ["--bootstrap", "--cluster-name", &options.name].map(str::to_owned).to_vec();
     for (flag, value) in
@@ -64,7 +64,8 @@ pub(crate) fn worker_argv(options: &LabOptions, paths: &LabPaths, node: &LabNode
     let mut argv = vec![binary.display().to_string()];
     argv.extend(flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]));
     // If the interface that leads to the managers has two addresses, the advertised address must be set explicitly.
-    if options.network.secondary || options.advertise.contains(&node.name) {
+    if options.network.uses_secondary_address || options.workers_with_advertise.contains(&node.name)
+    {
         argv.extend(["--advertise".to_owned(), node.address.to_string()]);
     }
     argv.extend(options.worker_args.iter().cloned());
@@ -98,6 +99,6 @@ pub(crate) fn write_context(
     let mut context = context.clone();
     context["managers"] = managers.iter().map(SocketAddr::to_string).collect();
     let text = serde_json::to_vec_pretty(&context)
-        .map_err(|source| LabError::BadState { path: path.to_owned(), source })?;
-    write_private(path, &text)
+        .map_err(|source| LabError::InvalidJson { path: path.to_owned(), source })?;
+    write_root_only(path, &text)
 }

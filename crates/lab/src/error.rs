@@ -47,7 +47,7 @@ pub enum LabError {
     NoSuchNode { lab: String, node: String, known: String },
 
     #[error("{node} is {state}: {fix}")]
-    WrongState { node: String, state: &'static str, fix: &'static str },
+    WrongNodeState { node: String, state: &'static str, fix: &'static str },
 
     /// A property of a node that this lab cannot change. `reason` completes the sentence.
     #[error("the {property} of {node} {reason}")]
@@ -64,7 +64,7 @@ pub enum LabError {
     NewerState { path: PathBuf, found: u64, known: u32 },
 
     #[error("reading the state of the lab in {}", path.display())]
-    BadState { path: PathBuf, source: serde_json::Error },
+    InvalidJson { path: PathBuf, source: serde_json::Error },
 
     #[error("{operation} of {object}")]
     System { operation: &'static str, object: String, source: io::Error },
@@ -76,14 +76,15 @@ pub enum LabError {
     Command { program: String, status: std::process::ExitStatus, stderr: String },
 
     #[error("{node} did not start: {reason}")]
-    NodeInit { node: String, reason: String },
+    StartFailed { node: String, reason: String },
 
     #[error("{node} was switched on, but its agent {status}: {reason}")]
     AgentExited {
         node: String,
         status: String,
         reason: String,
-        /// The agent's exit code says that the node is no longer a member of the cluster.
+        /// Whether the exit code of the agent (the manager or worker daemon) indicates that the node was removed from
+        /// the cluster.
         is_removed: bool,
     },
 

@@ -1,8 +1,9 @@
 //! Runs commands on a node or in the client namespace.
 //!
 //! On a node, the command joins all of the node's namespaces. Joining a PID namespace takes effect only after another
-//! fork, so the intermediate process `__enter` starts the command and forwards its exit code. The client consists only
-//! of a network namespace and the lab's hosts file.
+//! fork, so the intermediate process `__enter` starts the command and forwards its exit code.
+//!
+//! The *client* simulates a user's machine. It consists only of a network namespace and the lab's hosts file.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::process::ExitStatusExt;
@@ -43,7 +44,7 @@ impl<'a> From<&'a String> for ExecTarget<'a> {
 }
 
 /// Builds a command that runs in `target`. It inherits the standard streams unless the caller overrides them.
-pub(crate) fn command<S: AsRef<OsStr>>(
+pub(crate) fn build_command<S: AsRef<OsStr>>(
     state: &LabState,
     paths: &LabPaths,
     cgroups: &CgroupHierarchy,
@@ -69,7 +70,7 @@ pub(crate) fn command<S: AsRef<OsStr>>(
             command.args(["lab", "__enter", "--"]).arg(program).args(args);
             let node = state.node(name)?;
             node_setup(state, cgroups, node)?.apply(&mut command);
-            command.envs(clock::environment(node.clock_offset_ms));
+            command.envs(clock::skew_env_vars(node.clock_offset_ms));
             command
         }
     };
@@ -89,7 +90,7 @@ fn client_setup(
     let namespace = netns::path(&switch.namespace(CLIENT));
     let leaf = cgroups.create(&state.name, CLIENT, AGENT_CGROUP)?;
     ChildSetup::default()
-        .cgroup(&leaf)?
+        .join_cgroup(&leaf)?
         .join_namespace(&namespace, CloneFlags::CLONE_NEWNET)?
         .bind_mount(&paths.hosts_file(), Path::new("/etc/hosts"))
 }
@@ -97,10 +98,10 @@ fn client_setup(
 fn node_setup(state: &LabState, cgroups: &CgroupHierarchy, node: &LabNode) -> Result<ChildSetup> {
     let Some(init) = node.running_init() else {
         let fix = "start it first";
-        return Err(LabError::WrongState { node: node.name.clone(), state: "stopped", fix });
+        return Err(LabError::WrongNodeState { node: node.name.clone(), state: "stopped", fix });
     };
     if cgroups.is_frozen(&state.name, &node.name) {
-        return Err(LabError::WrongState {
+        return Err(LabError::WrongNodeState {
             node: node.name.clone(),
             state: "paused",
             fix: "resume it first",
@@ -110,7 +111,7 @@ fn node_setup(state: &LabState, cgroups: &CgroupHierarchy, node: &LabNode) -> Re
     let namespace = |kind: &str| PathBuf::from(format!("/proc/{}/ns/{kind}", init.pid));
     // Join the mount namespace last, because it changes how paths resolve.
     ChildSetup::default()
-        .cgroup(&leaf)?
+        .join_cgroup(&leaf)?
         .join_namespace(&namespace("net"), CloneFlags::CLONE_NEWNET)?
         .join_namespace(&namespace("uts"), CloneFlags::CLONE_NEWUTS)?
         .join_namespace(&namespace("pid"), CloneFlags::CLONE_NEWPID)?

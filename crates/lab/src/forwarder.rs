@@ -68,7 +68,7 @@ pub(crate) fn start(
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
-    ChildSetup::default().new_session().cgroup(cgroup)?.apply(&mut command);
+    ChildSetup::default().new_session().join_cgroup(cgroup)?.apply(&mut command);
     let program = helper.display().to_string();
     let spawn_error = |source| LabError::Spawn { program: program.clone(), source };
     let child = command.spawn().map_err(spawn_error)?;
@@ -78,7 +78,7 @@ pub(crate) fn start(
     if let Some(mut stdout) = child.stdout {
         io::Read::read_to_string(&mut stdout, &mut output).map_err(spawn_error)?;
     }
-    let start_error = |reason: &str| LabError::NodeInit {
+    let start_error = |reason: &str| LabError::StartFailed {
         node: "the port forwarder".to_owned(),
         reason: reason.to_owned(),
     };
@@ -152,7 +152,7 @@ fn accept_loop(
     namespace: &Arc<File>,
     active: &Arc<AtomicUsize>,
 ) {
-    let mut rotation = 0usize;
+    let mut first_target = 0usize;
     for downstream in listener.incoming() {
         let Ok(downstream) = downstream else {
             thread::sleep(ACCEPT_RETRY_DELAY);
@@ -162,13 +162,13 @@ fn accept_loop(
         if active.fetch_add(1, Ordering::AcqRel) >= MAX_CONNECTIONS {
             continue;
         }
-        rotation = rotation.wrapping_add(1);
-        let mut order = targets.to_vec();
-        order.rotate_left(rotation % targets.len().max(1));
+        first_target = first_target.wrapping_add(1);
+        let mut ordered_targets = targets.to_vec();
+        ordered_targets.rotate_left(first_target % targets.len().max(1));
         let namespace = Arc::clone(namespace);
         // Errors are ignored: closing the connection is enough to notify the client.
         let _ = thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
-            let _ = proxy_connection(&downstream, &order, &namespace);
+            let _ = proxy_connection(&downstream, &ordered_targets, &namespace);
             drop(guard);
         });
     }

@@ -11,7 +11,7 @@ fn main() -> ExitCode {
     let argv: Vec<&str> = args.iter().map(String::as_str).collect();
     match argv.as_slice() {
         ["lab", name, ..] => {
-            let code = cluster_lab::hidden_main(name, &args[2..]).unwrap_or(2);
+            let code = cluster_lab::run_hidden_command(name, &args[2..]).unwrap_or(2);
             ExitCode::from(u8::try_from(code).unwrap_or(1))
         }
         ["serve", address] => to_exit_code(serve(address)),

@@ -1,11 +1,13 @@
 //! The init process (PID 1) of a node: its two-stage start and the mounts that it sets up. The *agent* is the node's
 //! manager or worker daemon, and the *helper* is the binary with the hidden lab commands, normally `clusterctl`.
 //!
-//! *Flow.* The lab starts the helper as `__node-init SPEC` in the node's network namespace and cgroup, with new mount,
-//! UTS and PID namespaces. That process cannot enter the new PID namespace itself, so it spawns itself again with
-//! `--first`, prints the child's pid for the lab, and exits. The child is PID 1 of the node. It mounts a private /proc,
-//! /sys, /run and hosts file over the host's, starts the agent and prints `ready`. After that it only reaps children
-//! and waits for `start` on a FIFO.
+//! *Flow.* The lab starts the helper as `__node-init SPEC`, where `SPEC` is the path of an [`InitSpec`] in JSON. This
+//! first stage runs in the node's network namespace and cgroup, with new mount, UTS and PID namespaces. Only its
+//! children enter the new PID namespace, so it spawns itself again with `--first`, prints the child's pid for the lab,
+//! and exits.
+//!
+//! The child is PID 1 of the node. It mounts a private /proc, /sys, /run and hosts file over the host's, starts the
+//! agent and prints `ready`. After that it only reaps children and waits for `start` on a FIFO.
 //!
 //! *Guarantees.* Init never restarts the agent on its own. When init dies, the kernel kills every process of the node,
 //! which simulates a power-off. The node's mounts, including the run directory, disappear at the same moment. Each
@@ -181,7 +183,7 @@ impl AgentProcess<'_> {
             .args(args)
             .env_clear()
             .envs(self.spec.env.iter().map(|(name, value)| (name, value)))
-            .envs(clock::environment(self.spec.clock_offset_ms))
+            .envs(clock::skew_env_vars(self.spec.clock_offset_ms))
             .envs(self.spec.confined.iter().map(|data| ("HOME", data)))
             .current_dir("/")
             .stdin(Stdio::null())
@@ -209,7 +211,7 @@ impl AgentProcess<'_> {
                 continue;
             }
             let description = match status {
-                WaitStatus::Exited(_, code) => exit_record(code),
+                WaitStatus::Exited(_, code) => format_exit_status(code),
                 WaitStatus::Signaled(_, signal, _) => format!("killed by {signal}"),
                 _ => continue,
             };
@@ -262,7 +264,7 @@ fn prepare_mounts(spec: &InitSpec) -> io::Result<()> {
     fs::remove_dir("/run/cgroup")?;
     mount(Some(&spec.hosts), "/etc/hosts", none, MsFlags::MS_BIND, none)?;
     if spec.clock_offset_ms != 0 {
-        clock::install()?;
+        clock::install_library()?;
     }
     // With the host's boot id, a restarted node would not detect that it was powered off.
     let boot_id = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
@@ -275,6 +277,6 @@ fn prepare_mounts(spec: &InitSpec) -> io::Result<()> {
 }
 
 /// Returns the content of the exit file for an agent that exited with `code`.
-pub(crate) fn exit_record(code: i32) -> String {
+pub(crate) fn format_exit_status(code: i32) -> String {
     format!("exited with code {code}")
 }

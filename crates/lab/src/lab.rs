@@ -54,16 +54,16 @@ impl Lab {
 
     /// Creates only the simulated hosts, for benchmarks of third-party software. `argv` returns the command that each
     /// host runs instead of a cluster daemon. Returns once all hosts have started, without waiting for readiness.
-    pub fn up_machines(
+    pub fn up_hosts_only(
         options: &LabOptions,
         argv: impl Fn(&LabMachine<'_>) -> Vec<String>,
     ) -> Result<Self> {
-        bringup::up_machines(options, argv)
+        bringup::up_hosts_only(options, argv)
     }
 
-    /// Opens the lab `name` under [`crate::default_base`].
+    /// Opens the lab `name` under [`crate::default_labs_dir`].
     pub fn open(name: &str) -> Result<Self> {
-        Self::open_in(&crate::default_base(), name)
+        Self::open_in(&crate::default_labs_dir(), name)
     }
 
     /// Opens the lab `name` under `base`.
@@ -114,7 +114,7 @@ impl Lab {
     /// successful `down`.
     pub fn leftovers_in(base: &Path, name: &str) -> Result<Vec<String>> {
         let lab = Self::locate(base, name)?;
-        Ok(teardown::leftovers(name, lab.dir(), lab.cgroups.leftovers(name)))
+        Ok(teardown::list_leftovers(name, lab.dir(), lab.cgroups.leftover_dirs(name)))
     }
 
     pub fn name(&self) -> &str {
@@ -158,9 +158,9 @@ impl Lab {
     }
 
     /// Returns the agent's last exit code or signal, or `None` if the agent is running.
-    pub fn agent_exit(&self, node: &str) -> Result<Option<String>> {
+    pub fn agent_exit_status(&self, node: &str) -> Result<Option<String>> {
         self.load()?.node(node)?;
-        Ok(self.with_driver(|driver| driver.agent_exit(node)))
+        Ok(self.with_driver(|driver| driver.agent_exit_status(node)))
     }
 
     /// Lists all processes of the node, including its containers, with their host pids.
@@ -175,7 +175,7 @@ impl Lab {
         target: impl Into<ExecTarget<'a>>,
         argv: &[S],
     ) -> Result<Command> {
-        exec::command(&self.load()?, &self.paths, &self.cgroups, target.into(), argv)
+        exec::build_command(&self.load()?, &self.paths, &self.cgroups, target.into(), argv)
     }
 
     /// Runs a command to completion with inherited standard streams.
@@ -273,7 +273,7 @@ impl Lab {
     }
 
     /// Returns the forwarded host addresses, each with its published port.
-    pub fn exposed(&self) -> Result<Vec<(SocketAddr, u16)>> {
+    pub fn exposed_ports(&self) -> Result<Vec<(SocketAddr, u16)>> {
         Ok(self.load()?.exposed.iter().map(|exposed| (exposed.listen, exposed.port)).collect())
     }
 
@@ -289,7 +289,11 @@ impl Lab {
         if state.node(node)?.running_init().is_some() {
             return Ok(());
         }
-        Err(LabError::WrongState { node: node.to_owned(), state: "stopped", fix: "start it first" })
+        Err(LabError::WrongNodeState {
+            node: node.to_owned(),
+            state: "stopped",
+            fix: "start it first",
+        })
     }
 
     pub(crate) fn paths(&self) -> &LabPaths {
@@ -306,12 +310,12 @@ impl Lab {
         action(&NodeDriver { paths: &self.paths, cgroups: &self.cgroups, switch: &switch })
     }
 
-    /// Same as [`Self::update_offline`], but fails if the lab's network does not exist.
+    /// Same as [`Self::update_without_network_check`], but fails if the lab's network does not exist.
     pub(crate) fn update<T>(
         &self,
         action: impl FnOnce(&NodeDriver<'_>, &mut LabState) -> Result<T>,
     ) -> Result<T> {
-        self.update_offline(|driver, state| {
+        self.update_without_network_check(|driver, state| {
             driver.switch.require_exists()?;
             action(driver, state)
         })
@@ -319,7 +323,7 @@ impl Lab {
 
     /// Modifies the lab under its lock, whether or not its network exists. The state is saved even if `action` fails,
     /// because its completed steps are not undone.
-    pub(crate) fn update_offline<T>(
+    pub(crate) fn update_without_network_check<T>(
         &self,
         action: impl FnOnce(&NodeDriver<'_>, &mut LabState) -> Result<T>,
     ) -> Result<T> {

@@ -12,7 +12,7 @@
 //! A node is a process tree in a PID namespace. Its init process ([`node_init_main`]) starts the agent (the manager or
 //! worker daemon) and reaps children. Killing init simulates a power-off. Managers run as an unprivileged user, as they
 //! do when installed from a package ([`confine_main`]). [`LabOptions::helper`] must provide five hidden commands, which
-//! [`hidden_main`] dispatches.
+//! [`run_hidden_command`] dispatches.
 //!
 //! The API is synchronous. State is stored in `lab.json` in the lab's directory, so any process can open a lab. A lock
 //! file in the same directory serialises changes.
@@ -52,7 +52,7 @@ pub use crate::forwarder::forward_main;
 pub use crate::init::node_init_main;
 pub use crate::lab::{Lab, NodeState, NodeStatus, StartupReport};
 pub use crate::network_layout::{IpFamily, NetworkLayout};
-pub use crate::options::{LabMachine, LabOptions, default_base};
+pub use crate::options::{LabMachine, LabOptions, default_labs_dir};
 pub use crate::process::NodeProcess;
 pub use crate::relay::{LinkShaping, relay_main};
 pub use crate::role::NodeRole;
@@ -60,7 +60,7 @@ pub use crate::switch::LinkDirection;
 
 /// Runs the hidden command `name` with `args`. Returns the process exit code, or `None` if there is no such command.
 /// Call this before starting any runtime or thread.
-pub fn hidden_main(name: &str, args: &[String]) -> Option<i32> {
+pub fn run_hidden_command(name: &str, args: &[String]) -> Option<i32> {
     match name {
         "__node-init" => Some(node_init_main(args)),
         "__confine" => Some(confine_main(args)),

@@ -42,9 +42,9 @@ pub(crate) fn create(name: &str) -> Result<()> {
         .map_err(|source| LabError::system("creating the network namespace", name, source))
 }
 
-/// Makes the directory a shared mount point, as the first `ip netns add` since boot would. That command binds the
-/// directory recursively onto itself, which hides all earlier mounts in it, and a hidden mount keeps its file from
-/// being removed.
+/// Makes the directory a shared mount point, as the first `ip netns add` since boot would. If that command ran later,
+/// it would bind the directory recursively onto itself and hide the lab's earlier mounts. A hidden mount cannot be
+/// unmounted, so its file could not be removed.
 fn make_dir_shared() -> io::Result<()> {
     // iproute2 takes the same lock, so that the directory is bound only once.
     let dir = File::open(NETNS_DIR)?;
@@ -89,8 +89,9 @@ pub(crate) fn remove(name: &str) -> Result<()> {
 
 /// Removes a file that is the mount point of a hidden mount (see [`make_dir_shared`]), which no path can unmount.
 ///
-/// The kernel refuses to unlink a mount point only if the mount is in the caller's mount namespace, and detaches the
-/// mounts of all other namespaces. So a thread with a private namespace drops its copies of the mounts first.
+/// The kernel refuses to unlink a mount point only if the mount is in the caller's mount namespace. If the mount exists
+/// only in other namespaces, the unlink succeeds and detaches it there. A thread therefore creates a private namespace,
+/// unmounts its own copies of the mounts, and then unlinks the file.
 fn unlink_hidden_mount(file: &Path) -> io::Result<()> {
     let file = file.to_owned();
     join_thread(thread::spawn(move || {

@@ -1,8 +1,8 @@
 //! Assigns network interfaces and addresses to the simulated hosts.
 //!
 //! Real hosts vary widely here: some are IPv6-only, some have a second address besides the advertised one, and some
-//! have one interface in a private network and another in a public network. All addresses of a lab host are derived
-//! from its host number, so that users can recognise a host by any of its addresses.
+//! have one interface in a private network and another in a public network. All addresses of a lab host end in its
+//! *host number*, such as 21 in 10.77.0.21, so that users can recognise a host by any of its addresses.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -29,9 +29,9 @@ pub struct NetworkLayout {
     pub family: IpFamily,
     /// Whether the cluster address is a secondary address, like a floating IP. The interface then has another address,
     /// which the kernel uses as the default source.
-    pub secondary: bool,
+    pub uses_secondary_address: bool,
     /// Whether hosts have a second interface in a public network.
-    pub public: bool,
+    pub has_public_network: bool,
 }
 
 /// An address of a network interface.
@@ -94,7 +94,7 @@ impl NetworkLayout {
         let ipv4_address = |ip| InterfaceAddress { ip, prefix: 24, passive: false };
         let ipv6_address = |ip| InterfaceAddress { ip, prefix: 64, passive: false };
         if self.family != IpFamily::Ipv6 {
-            if self.secondary {
+            if self.uses_secondary_address {
                 // Both addresses must be in one subnet, so that the kernel selects the first as the source.
                 let first = ipv4_host(Ipv4Addr::new(a, b, c ^ 1, 0), number);
                 cluster.push(InterfaceAddress { prefix: 23, ..ipv4_address(first.into()) });
@@ -104,15 +104,18 @@ impl NetworkLayout {
             }
         }
         if self.family != IpFamily::Ipv4 {
-            if self.secondary {
+            if self.uses_secondary_address {
                 let mut groups = v6.segments();
                 groups[6] = 1;
                 cluster.push(ipv6_address(Ipv6Addr::from(groups).into()));
             }
-            cluster.push(InterfaceAddress { passive: self.secondary, ..ipv6_address(v6.into()) });
+            cluster.push(InterfaceAddress {
+                passive: self.uses_secondary_address,
+                ..ipv6_address(v6.into())
+            });
         }
         let mut interfaces = vec![cluster];
-        if self.public {
+        if self.has_public_network {
             let mut public = Vec::new();
             if self.family != IpFamily::Ipv6 {
                 public.push(ipv4_address(ipv4_host(PUBLIC_IPV4, number).into()));
@@ -166,17 +169,21 @@ mod tests {
             addresses_as_text(plain),
             ("10.77.0.121".into(), vec![vec!["10.77.0.121/24".into()]])
         );
-        let ipv6 = NetworkLayout { family: IpFamily::Ipv6, public: true, ..plain };
+        let ipv6 = NetworkLayout { family: IpFamily::Ipv6, has_public_network: true, ..plain };
         let interfaces = vec![vec!["fd00:10:77::121/64".into()], vec!["2001:db8::121/64".into()]];
         assert_eq!(addresses_as_text(ipv6), ("fd00:10:77::121".into(), interfaces));
-        let secondary = NetworkLayout { secondary: true, ..plain };
+        let secondary = NetworkLayout { uses_secondary_address: true, ..plain };
         let interface = vec!["10.77.1.121/23".into(), "10.77.0.121/23".into()];
         assert_eq!(addresses_as_text(secondary), ("10.77.0.121".into(), vec![interface]));
     }
 
     #[test]
     fn renumbering_changes_only_the_cluster_network() {
-        let layout = NetworkLayout { family: IpFamily::Dual, public: true, secondary: false };
+        let layout = NetworkLayout {
+            family: IpFamily::Dual,
+            has_public_network: true,
+            uses_secondary_address: false,
+        };
         let (_, interfaces) = layout.host_addresses(SUBNET, 21);
         let (_, other) = layout.host_addresses(SUBNET, 254);
         let renumbered = interfaces.clone().with_host_number(254);
@@ -185,7 +192,11 @@ mod tests {
 
     #[test]
     fn secondary_ipv6_address_is_not_the_default_source() {
-        let layout = NetworkLayout { family: IpFamily::Ipv6, secondary: true, public: false };
+        let layout = NetworkLayout {
+            family: IpFamily::Ipv6,
+            uses_secondary_address: true,
+            has_public_network: false,
+        };
         let (advertised, NetworkInterfaces(interfaces)) = layout.host_addresses(SUBNET, 21);
         let passive: Vec<IpAddr> = interfaces[0]
             .iter()

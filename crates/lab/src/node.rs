@@ -18,7 +18,7 @@ use crate::init::{InitFiles, InitSpec};
 use crate::netns;
 use crate::process::{NodeProcess, ProcessHandle, innermost_pid, wait_for};
 use crate::relay::{LaneRule, RelayConfig};
-use crate::state::{LabNode, LabPaths, LabState, write_private};
+use crate::state::{LabNode, LabPaths, LabState, write_root_only};
 use crate::switch::LabSwitch;
 
 /// Name of the leaf cgroup of the agent and its shims. Containers use [`CONTAINERS_CGROUP`].
@@ -63,15 +63,17 @@ impl NodeDriver<'_> {
             CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWPID;
         ChildSetup::default()
             .new_session()
-            .cgroup(&leaf)?
+            .join_cgroup(&leaf)?
             .join_namespace(&netns::path(&self.switch.namespace(name)), CloneFlags::CLONE_NEWNET)?
             .unshare(new_namespaces)
             .apply(&mut command);
         let program = state.helper.display().to_string();
         let output = command.output().map_err(|source| LabError::Spawn { program, source })?;
         let stdout = String::from_utf8_lossy(&output.stdout);
-        let start_error =
-            |reason: &str| LabError::NodeInit { node: name.to_owned(), reason: reason.to_owned() };
+        let start_error = |reason: &str| LabError::StartFailed {
+            node: name.to_owned(),
+            reason: reason.to_owned(),
+        };
         if let Some(reason) = stdout.lines().find_map(|line| line.strip_prefix("error ")) {
             return Err(start_error(reason));
         }
@@ -110,8 +112,8 @@ impl NodeDriver<'_> {
         };
         let path = dir.join("init.json");
         let text = serde_json::to_vec(&spec)
-            .map_err(|source| LabError::BadState { path: path.clone(), source })?;
-        write_private(&path, &text)?;
+            .map_err(|source| LabError::InvalidJson { path: path.clone(), source })?;
+        write_root_only(&path, &text)?;
         Ok(path)
     }
 
@@ -143,7 +145,7 @@ impl NodeDriver<'_> {
     }
 
     /// Returns the agent process of a node, or `None` if the agent is not running.
-    pub fn agent(&self, lab: &str, name: &str) -> Result<Option<NodeProcess>> {
+    pub fn find_agent_process(&self, lab: &str, name: &str) -> Result<Option<NodeProcess>> {
         let Ok(text) = fs::read_to_string(self.init_files(name).pid) else {
             return Ok(None);
         };
@@ -159,8 +161,9 @@ impl NodeDriver<'_> {
 
     /// Sends SIGKILL to the agent only. Containers and shims keep running.
     pub fn kill_agent(&self, lab: &str, name: &str) -> Result<()> {
-        let Some(agent) =
-            self.agent(lab, name)?.and_then(|agent| ProcessHandle::from_pid(agent.pid))
+        let Some(agent) = self
+            .find_agent_process(lab, name)?
+            .and_then(|agent| ProcessHandle::from_pid(agent.pid))
         else {
             return Ok(());
         };
@@ -172,7 +175,10 @@ impl NodeDriver<'_> {
 
     /// Sends a signal to the agent only. Succeeds if the agent is not running.
     pub fn signal_agent(&self, lab: &str, name: &str, signal: Signal) -> Result<()> {
-        match self.agent(lab, name)?.and_then(|agent| ProcessHandle::from_pid(agent.pid)) {
+        match self
+            .find_agent_process(lab, name)?
+            .and_then(|agent| ProcessHandle::from_pid(agent.pid))
+        {
             Some(agent) => agent.signal(signal),
             None => Ok(()),
         }
@@ -190,8 +196,8 @@ impl NodeDriver<'_> {
         let config = RelayConfig { port, trunk, seed: relay_seed(name), lanes };
         let path = self.paths.node_dir(name).join("relay.json");
         let text = serde_json::to_vec(&config)
-            .map_err(|source| LabError::BadState { path: path.clone(), source })?;
-        write_private(&path, &text)?;
+            .map_err(|source| LabError::InvalidJson { path: path.clone(), source })?;
+        write_root_only(&path, &text)?;
         let mut command = Command::new(&state.helper);
         command
             .args(["lab", "__relay"])
@@ -205,7 +211,7 @@ impl NodeDriver<'_> {
         let namespace = netns::path(&self.switch.namespace("switch"));
         ChildSetup::default()
             .new_session()
-            .cgroup(&leaf)?
+            .join_cgroup(&leaf)?
             .join_namespace(&namespace, CloneFlags::CLONE_NEWNET)?
             .apply(&mut command);
         let program = state.helper.display().to_string();
@@ -220,7 +226,7 @@ impl NodeDriver<'_> {
         std::thread::spawn(move || child.wait());
         match relay {
             Some(relay) if output.lines().any(|line| line == "ready") => Ok(relay),
-            _ => Err(LabError::NodeInit {
+            _ => Err(LabError::StartFailed {
                 node: format!("the relay of {name}"),
                 reason: output.trim().to_owned(),
             }),
@@ -230,7 +236,7 @@ impl NodeDriver<'_> {
     /// Restarts the agent of a running node. Succeeds if the agent is already running.
     pub fn start_agent(&self, lab: &str, name: &str) -> Result<()> {
         self.send_start(name)?;
-        let started = wait_for(AGENT_TIMEOUT, || match self.agent(lab, name) {
+        let started = wait_for(AGENT_TIMEOUT, || match self.find_agent_process(lab, name) {
             Ok(None) => None,
             Ok(Some(_)) => Some(Ok(())),
             Err(error) => Some(Err(error)),
@@ -239,7 +245,7 @@ impl NodeDriver<'_> {
     }
 
     /// Starts the agent and waits for its exit status. Returns `None` if it is still running after `timeout`.
-    pub fn try_start_agent(&self, name: &str, timeout: Duration) -> Result<Option<String>> {
+    pub fn start_agent_until_exit(&self, name: &str, timeout: Duration) -> Result<Option<String>> {
         let files = self.init_files(name);
         remove_if_exists(&files.exit)?;
         self.send_start(name)?;
@@ -256,7 +262,7 @@ impl NodeDriver<'_> {
     }
 
     /// Returns the exit status of the node's agent, if the agent has exited.
-    pub fn agent_exit(&self, name: &str) -> Option<String> {
+    pub fn agent_exit_status(&self, name: &str) -> Option<String> {
         let files = self.init_files(name);
         if files.pid.exists() {
             return None;

@@ -17,7 +17,7 @@ const MIN_DISK_BYTES: u64 = 64 << 20;
 const MAX_CLOCK_AHEAD_MS: i64 = 3_600_000;
 
 /// Returns the default parent directory of labs: `$CLUSTER_LAB_DIR` or `/var/lib/cluster-lab`.
-pub fn default_base() -> PathBuf {
+pub fn default_labs_dir() -> PathBuf {
     std::env::var_os("CLUSTER_LAB_DIR")
         .map_or_else(|| PathBuf::from("/var/lib/cluster-lab"), PathBuf::from)
 }
@@ -30,12 +30,12 @@ pub struct LabOptions {
     pub managers: usize,
     pub workers: usize,
     /// The parent directory of all labs. It must not be below /run, because every node has a private /run.
-    pub base: PathBuf,
+    pub labs_dir: PathBuf,
     /// The directory that contains `cluster-manager` and `cluster-worker`.
     pub bin_dir: PathBuf,
     /// Path of `clusterctl`, or of a substitute that implements `cluster token` and `node ls` and whose `lab`
-    /// subcommand calls [`crate::hidden_main`].
-    pub helper: PathBuf,
+    /// subcommand calls [`crate::run_hidden_command`].
+    pub helper_binary: PathBuf,
     /// The lab's /24 network. Only the first three octets are used.
     pub subnet: Ipv4Addr,
     /// The address families and interfaces of the nodes.
@@ -45,7 +45,7 @@ pub struct LabOptions {
     pub clock_offsets: Vec<(Option<String>, i64)>,
     /// Workers that are started with `--advertise`. All other workers detect their address from the route to the
     /// managers.
-    pub advertise: Vec<String>,
+    pub workers_with_advertise: Vec<String>,
     pub heartbeat_period: Option<Duration>,
     /// Duration of the workers' leases, passed to the first manager as `--lease`.
     pub lease: Option<Duration>,
@@ -57,21 +57,21 @@ pub struct LabOptions {
     pub expose: Vec<(SocketAddr, u16)>,
     /// Size in bytes of an in-memory disk for each node's data, which tests can fill up. With `None`, data is stored on
     /// the host's disk.
-    pub disk: Option<u64>,
+    pub disk_bytes: Option<u64>,
     /// Same as `disk`, but only for workers. It suits workers that briefly store images with many files.
-    pub worker_disk: Option<u64>,
+    pub worker_disk_bytes: Option<u64>,
     /// Timeout for all nodes together to become ready.
     pub ready_timeout: Duration,
 }
 
-/// A simulated host, as passed to the callback of [`crate::Lab::up_machines`].
+/// A simulated host, as passed to the callback of [`crate::Lab::up_hosts_only`].
 #[derive(Clone, Copy, Debug)]
 pub struct LabMachine<'a> {
     pub name: &'a str,
     pub role: NodeRole,
     pub address: IpAddr,
     /// Path of the machine's data directory, which survives power-offs. The lab does not create it.
-    pub data: &'a Path,
+    pub data_dir: &'a Path,
 }
 
 impl LabOptions {
@@ -82,28 +82,28 @@ impl LabOptions {
             name: name.into(),
             managers: 3,
             workers: 3,
-            base: default_base(),
-            helper: bin_dir.join("clusterctl"),
+            labs_dir: default_labs_dir(),
+            helper_binary: bin_dir.join("clusterctl"),
             bin_dir,
             subnet: Ipv4Addr::new(10, 77, 0, 0),
             network: NetworkLayout::default(),
             clock_offsets: Vec::new(),
-            advertise: Vec::new(),
+            workers_with_advertise: Vec::new(),
             heartbeat_period: None,
             lease: None,
             manager_args: Vec::new(),
             worker_args: Vec::new(),
             env: Vec::new(),
             expose: Vec::new(),
-            disk: None,
-            worker_disk: None,
+            disk_bytes: None,
+            worker_disk_bytes: None,
             ready_timeout: Duration::from_secs(60),
         }
     }
 
     /// Returns the lab's directory.
     pub fn dir(&self) -> PathBuf {
-        self.base.join(&self.name)
+        self.labs_dir.join(&self.name)
     }
 
     /// Returns the node's clock offset. A positive offset means that the clock is ahead.
@@ -143,18 +143,18 @@ impl LabOptions {
         validate_name(&self.name)?;
         check_range("managers", self.managers, 1, MAX_MANAGERS, "give 1 to 7, best 1, 3 or 5")?;
         check_range("workers", self.workers, 0, MAX_WORKERS, "give 0 to 200")?;
-        if self.disk.is_some_and(|bytes| bytes < MIN_DISK_BYTES) {
-            let value = self.disk.unwrap_or_default().to_string();
+        if self.disk_bytes.is_some_and(|bytes| bytes < MIN_DISK_BYTES) {
+            let value = self.disk_bytes.unwrap_or_default().to_string();
             let fix = "give at least 64 MiB; an image and its containers must fit";
             return Err(LabError::BadOption { option: "disk", value, fix });
         }
         self.validate_clock_offsets()?;
         for (option, path) in [
-            ("lab folder", &self.base),
+            ("lab folder", &self.labs_dir),
             ("program folder", &self.bin_dir),
-            ("helper", &self.helper),
+            ("helper", &self.helper_binary),
         ] {
-            check_visible(option, path)?;
+            check_visible_to_nodes(option, path)?;
         }
         for (listen, _) in &self.expose {
             if !listen.ip().is_loopback() {
@@ -201,7 +201,7 @@ fn check_range(
 }
 
 /// Rejects paths that nodes cannot access, because they mount their own /run, /proc and /sys.
-fn check_visible(option: &'static str, path: &Path) -> Result<()> {
+fn check_visible_to_nodes(option: &'static str, path: &Path) -> Result<()> {
     let value = || path.display().to_string();
     if !path.is_absolute() {
         return Err(LabError::BadOption { option, value: value(), fix: "give an absolute path" });
@@ -235,9 +235,9 @@ mod tests {
     fn paths_hidden_from_nodes_are_rejected() {
         let mut options = LabOptions::new("lab", "/usr/bin");
         assert!(options.validate().is_ok());
-        options.base = PathBuf::from("/run/labs");
+        options.labs_dir = PathBuf::from("/run/labs");
         assert!(options.validate().is_err());
-        options.base = PathBuf::from("labs");
+        options.labs_dir = PathBuf::from("labs");
         assert!(options.validate().is_err());
     }
 

@@ -31,19 +31,19 @@ pub(crate) fn forward_managers(
 }
 
 /// Restarts the managers' forwarder if it has died. The previous ports are reused, because users' context files refer
-/// to them, unless another process has taken one.
+/// to them. If another process has taken one of these ports, new ports are chosen.
 pub(crate) fn restore_manager_forwarder(
     driver: &NodeDriver<'_>,
     state: &mut LabState,
 ) -> Result<()> {
     let path = driver.paths.context_file();
     // Labs that run third-party software have no context file.
-    if state.forwarders.first().is_some_and(|process| process.alive()) || !path.exists() {
+    if state.forwarders.first().is_some_and(|process| process.is_alive()) || !path.exists() {
         return Ok(());
     }
     let text = fs::read(&path).map_err(|source| LabError::file("reading", &path, source))?;
     let context: Value =
-        serde_json::from_slice(&text).map_err(|source| LabError::BadState { path, source })?;
+        serde_json::from_slice(&text).map_err(|source| LabError::InvalidJson { path, source })?;
     let previous = context["managers"].as_array().into_iter().flatten();
     let previous: Vec<SocketAddr> =
         previous.filter_map(|address| address.as_str()?.parse().ok()).collect();
@@ -94,20 +94,26 @@ pub(crate) fn expose(
 }
 
 /// Restarts the dead forwarders of published ports.
-pub(crate) fn restore_exposed_ports(driver: &NodeDriver<'_>, state: &mut LabState) -> Result<()> {
-    let dead = state.exposed.iter().filter(|exposed| !exposed.process.alive());
+pub(crate) fn restart_dead_port_forwarders(
+    driver: &NodeDriver<'_>,
+    state: &mut LabState,
+) -> Result<()> {
+    let dead = state.exposed.iter().filter(|exposed| !exposed.process.is_alive());
     let dead: Vec<ExposedPort> = dead.cloned().collect();
     dead.iter()
         .try_for_each(|exposed| expose(driver, state, exposed.listen, exposed.port).map(|_| ()))
 }
 
 /// Restarts the forwarders of all published ports, so that they use the workers' current addresses.
-pub(crate) fn restart_exposed_ports(driver: &NodeDriver<'_>, state: &mut LabState) -> Result<()> {
+pub(crate) fn restart_all_port_forwarders(
+    driver: &NodeDriver<'_>,
+    state: &mut LabState,
+) -> Result<()> {
     for exposed in &state.exposed {
         exposed.process.kill()?;
-        wait_for(EXIT_TIMEOUT, || (!exposed.process.alive()).then_some(()));
+        wait_for(EXIT_TIMEOUT, || (!exposed.process.is_alive()).then_some(()));
     }
-    restore_exposed_ports(driver, state)
+    restart_dead_port_forwarders(driver, state)
 }
 
 fn start_forwarder(

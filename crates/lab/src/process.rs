@@ -31,7 +31,7 @@ impl ProcessHandle {
         (state != "Z" && state != "X").then_some(Self { pid, started })
     }
 
-    pub fn alive(self) -> bool {
+    pub fn is_alive(self) -> bool {
         Self::from_pid(self.pid) == Some(self)
     }
 
@@ -42,7 +42,7 @@ impl ProcessHandle {
 
     /// Sends a signal. Succeeds if the process has already exited.
     pub fn signal(self, signal: Signal) -> Result<()> {
-        if !self.alive() {
+        if !self.is_alive() {
             return Ok(());
         }
         match kill(Pid::from_raw(self.pid), signal) {
@@ -126,10 +126,10 @@ mod tests {
     fn killing_a_dead_process_succeeds() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let handle = ProcessHandle::from_pid(i32::try_from(child.id()).unwrap()).unwrap();
-        assert!(handle.alive());
+        assert!(handle.is_alive());
         handle.kill().unwrap();
         // Not reaped yet: a zombie does not count as alive.
-        assert!(wait_for(Duration::from_secs(5), || (!handle.alive()).then_some(())).is_some());
+        assert!(wait_for(Duration::from_secs(5), || (!handle.is_alive()).then_some(())).is_some());
         child.wait().unwrap();
         handle.kill().unwrap();
     }
@@ -138,8 +138,8 @@ mod tests {
     fn reused_pid_does_not_match_old_handle() {
         let current = ProcessHandle::from_pid(i32::try_from(std::process::id()).unwrap()).unwrap();
         let earlier = ProcessHandle { started: current.started - 1, ..current };
-        assert!(current.alive());
-        assert!(!earlier.alive());
+        assert!(current.is_alive());
+        assert!(!earlier.is_alive());
         earlier.kill().unwrap();
     }
 }

@@ -93,7 +93,7 @@ fn serve(path: &Path) -> io::Result<()> {
         for (source, direction) in [(&node, LinkDirection::Out), (&bridge, LinkDirection::In)] {
             while let Some(length) = source.receive(&mut buffer)? {
                 let frame = &buffer[..length];
-                if let Some(due) = shaper.schedule(direction, frame, Instant::now()) {
+                if let Some(due) = shaper.delivery_time(direction, frame, Instant::now()) {
                     queue.push(due, direction, frame);
                 }
             }
@@ -155,7 +155,7 @@ impl DelayQueue {
 struct LaneState {
     link: LinkShaping,
     /// The time at which the rate-limited lane finishes transmitting its queued frames.
-    free_at: Option<Instant>,
+    busy_until: Option<Instant>,
     /// Delivery time of the previous frame, which later frames must not overtake.
     last_due: Option<Instant>,
 }
@@ -169,14 +169,14 @@ struct LinkShaper {
 impl LinkShaper {
     fn new(config: &RelayConfig) -> Self {
         let lanes = config.lanes.iter().map(|rule| {
-            let lane = LaneState { link: rule.link, free_at: None, last_due: None };
+            let lane = LaneState { link: rule.link, busy_until: None, last_due: None };
             ((rule.direction, rule.peer), lane)
         });
         Self { lanes: lanes.collect(), rng: StdRng::seed_from_u64(config.seed) }
     }
 
     /// Returns the frame's delivery time, or `None` if the frame is dropped.
-    fn schedule(
+    fn delivery_time(
         &mut self,
         direction: LinkDirection,
         frame: &[u8],
@@ -193,13 +193,13 @@ impl LinkShaper {
         }
         let mut due = now;
         if link.rate_kbit > 0 {
-            let start = lane.free_at.map_or(now, |free| free.max(now));
+            let start = lane.busy_until.map_or(now, |free| free.max(now));
             if start - now > MAX_QUEUE_DELAY {
                 return None;
             }
             let bits = (frame.len() as u64) * 8;
             due = start + Duration::from_micros(bits * 1000 / u64::from(link.rate_kbit));
-            lane.free_at = Some(due);
+            lane.busy_until = Some(due);
         }
         due += Duration::from_millis(link.delay_ms.into());
         if link.jitter_ms > 0 {
@@ -240,7 +240,7 @@ mod tests {
         let now = Instant::now();
         let dues: Vec<Instant> = (0..200)
             .map(|n| {
-                shaper.schedule(
+                shaper.delivery_time(
                     LinkDirection::Out,
                     &frame(PEER_MAC, 100),
                     now + Duration::from_millis(n),
@@ -252,7 +252,7 @@ mod tests {
         assert!(dues[0] >= now + Duration::from_millis(20));
         assert!(dues[199] < now + Duration::from_millis(199 + 20 + 30 + 1));
         assert_eq!(
-            shaper.schedule(LinkDirection::In, &frame(PEER_MAC, 100), now),
+            shaper.delivery_time(LinkDirection::In, &frame(PEER_MAC, 100), now),
             Some(now),
             "one way only"
         );
@@ -266,7 +266,7 @@ mod tests {
             let now = Instant::now();
             let frame = frame(PEER_MAC, 100);
             (0..1000)
-                .map(|_| shaper.schedule(LinkDirection::Out, &frame, now).is_none())
+                .map(|_| shaper.delivery_time(LinkDirection::Out, &frame, now).is_none())
                 .collect::<Vec<_>>()
         };
         let count = lost().iter().filter(|lost| **lost).count();
@@ -279,7 +279,7 @@ mod tests {
         // 1000 bytes and the header at 800 kbit/s: a little over 10 ms.
         let mut shaper = new_shaper(LinkShaping { rate_kbit: 800, ..LinkShaping::default() }, None);
         let now = Instant::now();
-        let mut send = || shaper.schedule(LinkDirection::Out, &frame(PEER_MAC, 1000), now);
+        let mut send = || shaper.delivery_time(LinkDirection::Out, &frame(PEER_MAC, 1000), now);
         assert!(send().expect("the lane is idle") >= now + Duration::from_millis(10));
         let passed = (0..100).filter(|_| send().is_some()).count();
         assert!((20..30).contains(&passed), "the queue holds {MAX_QUEUE_DELAY:?}: {passed}");
@@ -292,8 +292,11 @@ mod tests {
             Some(PEER_MAC),
         );
         let now = Instant::now();
-        assert_eq!(shaper.schedule(LinkDirection::Out, &frame(PEER_MAC, 100), now), None);
-        assert_eq!(shaper.schedule(LinkDirection::Out, &frame(LOCAL_MAC, 100), now), Some(now));
+        assert_eq!(shaper.delivery_time(LinkDirection::Out, &frame(PEER_MAC, 100), now), None);
+        assert_eq!(
+            shaper.delivery_time(LinkDirection::Out, &frame(LOCAL_MAC, 100), now),
+            Some(now)
+        );
     }
 
     #[test]

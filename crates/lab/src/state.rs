@@ -96,7 +96,7 @@ pub(crate) struct ExposedPort {
 impl LabNode {
     /// Returns the node's init process, if it is alive.
     pub fn running_init(&self) -> Option<ProcessHandle> {
-        self.init.filter(|init| init.alive())
+        self.init.filter(|init| init.is_alive())
     }
 
     pub fn interfaces(&self) -> NetworkInterfaces {
@@ -251,8 +251,8 @@ impl LabPaths {
     pub fn save(&self, state: &LabState) -> Result<()> {
         let path = self.state_file();
         let text = serde_json::to_vec_pretty(state)
-            .map_err(|source| LabError::BadState { path: path.clone(), source })?;
-        write_private(&path, &text)
+            .map_err(|source| LabError::InvalidJson { path: path.clone(), source })?;
+        write_root_only(&path, &text)
     }
 }
 
@@ -262,7 +262,7 @@ pub(crate) fn host_boot_id() -> String {
 }
 
 /// Atomically replaces a file, which only root may read.
-pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
+pub(crate) fn write_root_only(path: &Path, bytes: &[u8]) -> Result<()> {
     let partial = path.with_extension("partial");
     let written =
         File::options().create(true).truncate(true).write(true).mode(0o600).open(&partial);
@@ -274,7 +274,7 @@ pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
 
 /// Parses the state. The version is checked first, because a newer release may have changed the format.
 fn parse_state(path: &Path, bytes: &[u8]) -> Result<LabState> {
-    let parse_error = |source| LabError::BadState { path: path.to_path_buf(), source };
+    let parse_error = |source| LabError::InvalidJson { path: path.to_path_buf(), source };
     let value: serde_json::Value = serde_json::from_slice(bytes).map_err(parse_error)?;
     if let Some(found) = value["version"].as_u64().filter(|found| *found > LabState::VERSION.into())
     {

@@ -67,7 +67,7 @@ pub(crate) struct ShapingRule {
 
 impl ShapingRule {
     /// Returns whether both rules apply to the same node, direction and peer.
-    pub fn same_lane(&self, other: &Self) -> bool {
+    pub fn has_same_target(&self, other: &Self) -> bool {
         (&self.node, self.direction, &self.peer) == (&other.node, other.direction, &other.peer)
     }
 }
@@ -166,7 +166,7 @@ impl LabSwitch {
     /// Removes the node's port from the bridge, so that a relay can be inserted. Returns the relay's node-side and
     /// bridge-side interfaces.
     pub fn divert_to_relay(&self, endpoint: &str) -> Result<(String, String)> {
-        self.delete_trunk(endpoint)?;
+        self.delete_relay_veth(endpoint)?;
         let (port, trunk, bridge_end) =
             (first_port_name(endpoint), format!("t-{endpoint}"), format!("b-{endpoint}"));
         self.run_ip(&format!(
@@ -180,12 +180,12 @@ impl LabSwitch {
 
     /// Attaches the node's port directly to the bridge again.
     pub fn connect_directly(&self, endpoint: &str) -> Result<()> {
-        self.delete_trunk(endpoint)?;
+        self.delete_relay_veth(endpoint)?;
         self.run_ip(&format!("link set {} master {CLUSTER_BRIDGE}\n", first_port_name(endpoint)))
     }
 
     /// Deletes the veth pair that connects the node's relay to the bridge.
-    fn delete_trunk(&self, endpoint: &str) -> Result<()> {
+    fn delete_relay_veth(&self, endpoint: &str) -> Result<()> {
         self.delete_link(&format!("t-{endpoint}"))
     }
 
@@ -202,7 +202,7 @@ impl LabSwitch {
     pub fn detach(&self, endpoint: &str) -> Result<()> {
         self.delete_link(&first_port_name(endpoint))?;
         self.delete_link(&port_name(endpoint, 1))?;
-        self.delete_trunk(endpoint)
+        self.delete_relay_veth(endpoint)
     }
 
     /// Removes the namespace of a detached endpoint.
@@ -260,8 +260,8 @@ fn nft_port_set(endpoint: &str) -> String {
     )
 }
 
-/// Derives the MAC address of the first interface. It is stable, as on real hardware, because the peers' neighbour
-/// tables still contain it after a reboot.
+/// Derives the MAC address of the first interface. The result is the same at every power-on, as on real hardware. A new
+/// MAC address would leave the node unreachable for peers whose neighbour tables still contain the old one.
 pub(crate) fn mac_address(address: IpAddr) -> [u8; 6] {
     let [a, b, c, d] = match address {
         IpAddr::V4(ip) => ip.octets(),

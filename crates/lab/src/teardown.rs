@@ -22,7 +22,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) fn remove(lab: &Lab) -> Result<()> {
     let lock = if lab.dir().exists() { lab.paths().lock_with_timeout(LOCK_TIMEOUT)? } else { None };
     let state = lab.paths().load().unwrap_or_default();
-    power_off(lab, state.as_ref())?;
+    stop_processes_and_network(lab, state.as_ref())?;
     unmount_below(lab.dir())?;
     match fs::remove_dir_all(lab.dir()) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
@@ -35,7 +35,7 @@ pub(crate) fn remove(lab: &Lab) -> Result<()> {
 }
 
 /// Kills all processes of the lab and removes its network. The directories are kept.
-pub(crate) fn power_off(lab: &Lab, state: Option<&LabState>) -> Result<()> {
+pub(crate) fn stop_processes_and_network(lab: &Lab, state: Option<&LabState>) -> Result<()> {
     for process in state.iter().flat_map(|state| &state.forwarders) {
         process.kill()?;
     }
@@ -51,7 +51,7 @@ pub(crate) fn power_off(lab: &Lab, state: Option<&LabState>) -> Result<()> {
 }
 
 /// Lists the resources that remain after a lab's removal, normally none. The demo and the tests use this.
-pub(crate) fn leftovers(lab: &str, dir: &Path, cgroups: Vec<PathBuf>) -> Vec<String> {
+pub(crate) fn list_leftovers(lab: &str, dir: &Path, cgroups: Vec<PathBuf>) -> Vec<String> {
     let mut remaining: Vec<String> =
         cgroups.iter().map(|path| format!("cgroup {}", path.display())).collect();
     remaining.extend(namespaces(lab).into_iter().map(|name| format!("network namespace {name}")));

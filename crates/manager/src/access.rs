@@ -24,8 +24,8 @@ use tracing::Instrument as _;
 
 use self::users::{UserAuthorizer, user_name};
 
-/// Maximum number of user requests in flight on one manager. Without load, a request takes a few milliseconds, so this
-/// is more than the managers can process before a user stops waiting.
+/// Maximum number of user requests in flight on one manager. A request takes a few milliseconds without load. A higher
+/// limit would only accept requests whose users stop waiting before they are processed.
 pub const USER_REQUESTS_MAX: usize = 512;
 /// Path prefix of the RPCs that users call.
 pub const CONTROL_API_PREFIX: &str = "/cluster.control.v1.Control/";
@@ -42,14 +42,14 @@ const ADMIN: AccessRule = AccessRule::Roles(&[Role::Admin]);
 const WORKER: AccessRule = AccessRule::Roles(&[Role::Worker]);
 const MANAGER: AccessRule = AccessRule::Roles(&[Role::Manager]);
 const NODE: AccessRule = AccessRule::Roles(&[Role::Worker, Role::Manager]);
-const MEMBER: AccessRule = AccessRule::Roles(&[Role::Worker, Role::Manager, Role::Admin]);
+const NODE_OR_ADMIN: AccessRule = AccessRule::Roles(&[Role::Worker, Role::Manager, Role::Admin]);
 
 /// The access rule of every RPC that the manager serves.
 pub const ACCESS_TABLE: &[(&str, AccessRule)] = &[
     ("/cluster.ca.v1.Ca/ConfirmTrust", NODE),
     ("/cluster.ca.v1.Ca/Join", AccessRule::Anyone),
     ("/cluster.ca.v1.Ca/Recover", AccessRule::Anyone),
-    ("/cluster.ca.v1.Ca/Renew", MEMBER),
+    ("/cluster.ca.v1.Ca/Renew", NODE_OR_ADMIN),
     ("/cluster.control.v1.Control/ChangeManager", ADMIN),
     ("/cluster.control.v1.Control/CreateFile", ADMIN),
     ("/cluster.control.v1.Control/CreateNetwork", ADMIN),
@@ -247,8 +247,8 @@ pub struct AccessService<S> {
     layer: AccessLayer,
 }
 
-/// Acquires a concurrency permit if the path belongs to the user API. The permit is released when the handler returns;
-/// a streaming response is then bounded by its reader.
+/// Acquires a concurrency permit if the path belongs to the user API. The permit is released when the handler returns.
+/// A streaming response continues without a permit, limited only by how fast the client reads.
 fn acquire_permit(
     path: &str,
     permits: &Arc<Semaphore>,

@@ -1,8 +1,8 @@
 //! Audit events for user actions that do not change the state: running commands in tasks, copying files and reading
 //! keys.
 //!
-//! Events are written at most once a second and never block the user, because a shell is needed most when the cluster
-//! has no leader. An action whose event cannot be written appears only in this manager's log.
+//! Events are written at most once a second. A user action never waits for its event, so that an exec also works while
+//! the cluster has no leader. An action whose event cannot be written appears only in this manager's log.
 
 use std::sync::Mutex;
 use std::time::Duration;

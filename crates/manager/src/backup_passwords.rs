@@ -5,9 +5,10 @@
 //! | of a volume | the workers' password, and the key itself for users of plain restic |
 //! | of the state | the state's password alone |
 //!
-//! The state's repository must not accept a password that opens a volume's repository, not even the key. Workers know
-//! the master keys of the volumes' repositories and can write to the whole target. They could copy such a repository to
-//! the location of the state's repository, and then read the state that the leader stores in it.
+//! The state's repository must not accept a password that opens a volume's repository, not even the backup key. Workers
+//! know the restic master keys of the volumes' repositories and can write to the whole target. With a shared password,
+//! a worker could replace the state's repository with a copy of a volume's repository. The leader would then back up
+//! the state into a repository that the worker can decrypt.
 
 use cluster_model::State;
 use cluster_model::volume::protection::DataSettings;
@@ -17,7 +18,7 @@ use ring::hmac;
 use crate::leader::state_backup::backup_credentials;
 
 /// Returns the backup key, which is empty if the cluster never had a backup target.
-pub fn key(settings: &DataSettings) -> &str {
+pub fn backup_key(settings: &DataSettings) -> &str {
     settings.backup_key.as_ref().map_or("", |key| key.expose())
 }
 
@@ -35,7 +36,11 @@ pub fn for_state(key: &str) -> String {
 
 /// Returns the password that workers receive.
 pub fn for_workers(settings: &DataSettings) -> String {
-    if settings.separate_passwords { for_volumes(key(settings)) } else { key(settings).to_owned() }
+    if settings.separate_passwords {
+        for_volumes(backup_key(settings))
+    } else {
+        backup_key(settings).to_owned()
+    }
 }
 
 /// Returns a repository under the cluster's backup target, opened with the backup key itself.
@@ -43,7 +48,7 @@ pub fn repository(state: &State, address: &str) -> Result<ResticRepository, Inva
     let settings = state.data_settings();
     let target =
         RepositoryTarget::new(address, backup_credentials(state, settings).unwrap_or_default())?;
-    Ok(ResticRepository::new(target, key(settings)).with_low_priority())
+    Ok(ResticRepository::new(target, backup_key(settings)).with_low_priority())
 }
 
 #[cfg(test)]

@@ -252,8 +252,8 @@ impl ManagerCommand {
     }
 }
 
-/// Rejects options for a new cluster without --bootstrap, and --join without a token. Only command-line options are
-/// checked: environment variables may stay in a settings file forever, while the token is removed from it after use.
+/// Rejects options for a new cluster without --bootstrap, and --join without a token. Environment variables are exempt,
+/// because a settings file keeps the join address forever but loses the token once it has been used.
 fn check_dependent_options(matches: &ArgMatches) -> Result<(), clap::Error> {
     let on_command_line = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
     let missing = |option: &str, needed: &str| {

@@ -2,9 +2,10 @@
 //! neither leases nor back-offs. Schedules use the wall clock itself.
 //!
 //! Cluster time starts at this host's wall-clock time. A follower adopts the leader's time from the first response, so
-//! a timestamp that any manager writes is compared with the clock that produced it, and the next leader continues from
-//! there. On the leader, and while no leader sends its time, cluster time is reset after it has differed from the wall
-//! clock for a minute. This happens if the wall clock was corrected after the start, or if the host was suspended.
+//! all managers write and compare timestamps on the same clock, and the next leader continues that clock.
+//!
+//! The leader, and a manager that receives no leader's time, reset cluster time to the wall clock once the two have
+//! differed for a minute. They differ if the wall clock was corrected after the start, or if the host was suspended.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +20,8 @@ const FAR_FUTURE: Duration = Duration::from_secs(365 * 24 * 3600);
 const DRIFT_TOLERANCE_MS: u64 = 1000;
 /// Time for which the wall clock must keep the same offset before it is adopted.
 const WALL_CLOCK_SETTLE_TIME: Duration = Duration::from_secs(60);
-/// Time for which the leader's clock must keep the same offset, because a response that waited to be read is stale.
+/// Time for which the leader's clock must keep the same offset before it is adopted. A single response proves nothing,
+/// because its time is stale if it waited to be read.
 const LEADER_SETTLE_TIME: Duration = Duration::from_secs(5);
 /// The wall clock is ignored for this long after the leader sent its time, which it does several times a second.
 const LEADER_TIME_TTL: Duration = Duration::from_secs(10);
@@ -86,7 +88,7 @@ impl ClusterClock {
     }
 
     /// Returns the host's wall-clock time in milliseconds since the Unix epoch.
-    pub fn date_ms(&self) -> u64 {
+    pub fn wall_clock_ms(&self) -> u64 {
         unix_time_ms()
     }
 
@@ -95,7 +97,7 @@ impl ClusterClock {
         self.reading.subscribe()
     }
 
-    fn set(&self, to_ms: u64, why: &str) {
+    fn adjust_to(&self, to_ms: u64, why: &str) {
         let before_ms = self.now_ms();
         let adjustment = Some(ClockAdjustment { from_ms: before_ms, to_ms });
         self.reading.send_replace(ClockReading {
@@ -113,7 +115,7 @@ impl ClusterClock {
         let mut drift = DriftDetector::default();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let (now, date_ms) = (Instant::now(), self.date_ms());
+            let (now, date_ms) = (Instant::now(), self.wall_clock_ms());
             let has_leader = self
                 .leader_time_received_at
                 .borrow()
@@ -121,7 +123,7 @@ impl ClusterClock {
             if has_leader {
                 drift = DriftDetector::default();
             } else if drift.has_persisted(now, self.now_ms(), date_ms, WALL_CLOCK_SETTLE_TIME) {
-                self.set(date_ms, "it differed from the wall clock");
+                self.adjust_to(date_ms, "it differed from the wall clock");
             }
         }
     }
@@ -131,12 +133,12 @@ impl ClusterClock {
 pub struct LeaderClockSync {
     clock: ClusterClock,
     drift: DriftDetector,
-    is_first: bool,
+    is_first_response: bool,
 }
 
 impl LeaderClockSync {
     pub fn new(clock: ClusterClock) -> Self {
-        Self { clock, drift: DriftDetector::default(), is_first: true }
+        Self { clock, drift: DriftDetector::default(), is_first_response: true }
     }
 
     /// Processes the time in a response of the leader. Older releases send none.
@@ -144,10 +146,10 @@ impl LeaderClockSync {
         let Some(leader_ms) = leader_ms else { return };
         let now = Instant::now();
         self.clock.leader_time_received_at.send_replace(Some(now));
-        let is_first = std::mem::take(&mut self.is_first);
+        let is_first = std::mem::take(&mut self.is_first_response);
         let settle_time = if is_first { Duration::ZERO } else { LEADER_SETTLE_TIME };
         if self.drift.has_persisted(now, self.clock.now_ms(), leader_ms, settle_time) {
-            self.clock.set(leader_ms, "it differed from the leader's time");
+            self.clock.adjust_to(leader_ms, "it differed from the leader's time");
         }
     }
 }
@@ -201,7 +203,7 @@ mod tests {
         let clock = ClusterClock::start();
         let before = Instant::now();
         std::thread::yield_now();
-        clock.set(5 * HOUR_MS, "test");
+        clock.adjust_to(5 * HOUR_MS, "test");
         let at_ms = clock.reading().at_ms(before - Duration::from_secs(60));
         assert!((5 * HOUR_MS - 70_000..=5 * HOUR_MS - 60_000).contains(&at_ms), "{at_ms}");
     }

@@ -26,10 +26,10 @@ pub struct ComputeLimits {
     pub usage_queries: ComputeQueue,
     pub scrapes: ComputeQueue,
     /// Snapshots and state hashes, each of which encodes the whole state.
-    pub encodings: Arc<Semaphore>,
-    lists: Semaphore,
+    pub encoding_permits: Arc<Semaphore>,
+    list_permits: Semaphore,
     /// Cache of the last state hash, as log index and hash.
-    pub state_hash: Mutex<Option<(u64, String)>>,
+    pub state_hash_cache: Mutex<Option<(u64, String)>>,
 }
 
 impl Default for ComputeLimits {
@@ -39,9 +39,9 @@ impl Default for ComputeLimits {
             explanations: ComputeQueue::new("explanations"),
             usage_queries: ComputeQueue::new("sums"),
             scrapes: ComputeQueue::new("metrics"),
-            encodings: Arc::new(Semaphore::new(1)),
-            lists: Semaphore::new(MAX_CONCURRENT_LISTS),
-            state_hash: Mutex::default(),
+            encoding_permits: Arc::new(Semaphore::new(1)),
+            list_permits: Semaphore::new(MAX_CONCURRENT_LISTS),
+            state_hash_cache: Mutex::default(),
         }
     }
 }
@@ -59,7 +59,7 @@ impl ComputeLimits {
             return handler.await;
         }
         loop {
-            let permit = self.lists.acquire().await;
+            let permit = self.list_permits.acquire().await;
             let poll = std::future::poll_fn(|cx| {
                 let mut result = Poll::Pending;
                 block_in_place(&mut || result = handler.as_mut().poll(cx));

@@ -34,7 +34,7 @@ pub struct ManagerContext {
     /// The metrics that this manager records itself.
     pub metrics: MetricsRegistry,
     /// The executor on which plans are computed.
-    pub background: BackgroundExecutor,
+    pub background_executor: BackgroundExecutor,
     pub audit: Arc<AuditQueue>,
     /// The user to whom events attribute proposed commands. Empty if no user is involved.
     pub user: Arc<str>,
@@ -43,7 +43,8 @@ pub struct ManagerContext {
 impl ManagerContext {
     /// Proposes a command and waits until this manager has applied it. Returns its index and its reply.
     pub async fn propose(&self, command: Command) -> Result<(u64, ApplyReply), ApiError> {
-        // Without a user, a command that has its own timestamp passes it on to its events.
+        // Events take their time from the envelope. It is omitted only for a command that has no user and carries its
+        // own timestamp, which the events then use.
         let at_ms =
             (!self.user.is_empty() || command.at_ms().is_none()).then(|| self.clock.now_ms());
         store::propose(
@@ -54,7 +55,10 @@ impl ManagerContext {
     }
 
     /// Proposes a change to volume data, or its fallback if a manager is too old for the change.
-    pub async fn change_data(&self, change: DataChange) -> Result<(u64, ApplyReply), ApiError> {
+    pub async fn propose_data_change(
+        &self,
+        change: DataChange,
+    ) -> Result<(u64, ApplyReply), ApiError> {
         let (fallback, at_ms) = (change.for_older_managers(), self.clock.now_ms());
         let proposed = self.propose(Command::ChangeData { change, at_ms }).await;
         let is_too_new =
@@ -81,9 +85,11 @@ impl ManagerContext {
         if let Some(error) = self.raft.snapshot_failure() {
             health.snapshot_failure = error;
         }
-        health.panic =
-            cluster_daemon::panics::recent().map(|panic| panic.to_string()).unwrap_or_default();
-        health.overdue_certificate_not_after = self.identity.leaf().expiry_if_overdue(now_unix());
+        health.panic = cluster_daemon::panics::first_recent_panic()
+            .map(|panic| panic.to_string())
+            .unwrap_or_default();
+        health.overdue_certificate_not_after =
+            self.identity.leaf().expiry_if_renewal_overdue(now_unix());
         health
     }
 }

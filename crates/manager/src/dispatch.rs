@@ -1,8 +1,8 @@
 //! The dispatcher, which serves workers. Any manager can hold sessions. It computes each worker's assignments from its
 //! own applied state, forwards status reports, and keeps in memory when each node was last seen.
 //!
-//! A single router compares consecutive views and marks the objects that each session must check, so the cost of a
-//! change depends on the objects that it touches, not on the number of sessions.
+//! A single loop, in the `router` module, compares consecutive views and marks the objects that each session must
+//! check. The cost of a change therefore depends on the objects that it touches, not on the number of sessions.
 //!
 //! The router and the sessions use [`DispatchState`] as a whole. Its components depend only on each other.
 
@@ -62,19 +62,19 @@ pub struct DispatchState {
     clock: ClusterClock,
     pub sessions: Arc<SessionTable>,
     pub live_nodes: LiveNodes,
-    pub loads: LoadTable,
+    pub request_loads: LoadTable,
     pub usage: UsageTable,
     pub logs: Arc<LogRequests>,
     pub log_targets: LogTargets,
     pub images: ImageRequests,
     pub execs: ExecRequests,
     pub archives: ArchiveStore,
-    pub contact: LeaderContact,
+    pub leader_contact: LeaderContact,
     pub scraping: ScrapeConfigCache,
     pub endpoints: EndpointFeed,
-    pub counts: TaskCountCache,
+    pub task_counts: TaskCountCache,
     volumes: VolumeIndex,
-    pub failures: FailureCounters,
+    pub failure_counters: FailureCounters,
     reports: mpsc::Sender<ReportBatch>,
     /// Limits the number of sessions that send their initial messages concurrently.
     initial_sync_permits: Semaphore,
@@ -97,18 +97,18 @@ impl DispatchState {
             raft: raft.clone(),
             clock: clock.clone(),
             live_nodes: LiveNodes::default(),
-            loads: LoadTable::default(),
-            failures: FailureCounters::default(),
+            request_loads: LoadTable::default(),
+            failure_counters: FailureCounters::default(),
             log_targets: LogTargets::default(),
             logs: Arc::new(LogRequests::new(raft, clock, &sessions, &request_scope)),
             usage: UsageTable::new(&sessions),
             images: ImageRequests::new(raft, peers, &sessions),
             execs: ExecRequests::new(raft, peers, &sessions),
             archives: ArchiveStore::new(raft, peers),
-            contact: LeaderContact::default(),
+            leader_contact: LeaderContact::default(),
             scraping: ScrapeConfigCache::default(),
             endpoints: EndpointFeed::default(),
-            counts: TaskCountCache::default(),
+            task_counts: TaskCountCache::default(),
             volumes: VolumeIndex::default(),
             reports,
             initial_sync_permits: Semaphore::new(CONCURRENT_INITIAL_SYNCS_MAX),

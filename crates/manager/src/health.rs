@@ -21,9 +21,9 @@ const OVERLOAD_REPORT_WINDOW: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct HealthTracker {
-    own: Mutex<ManagerWellbeing>,
+    local_report: Mutex<ManagerWellbeing>,
     /// The latest report of each other manager, with the time at which it was received.
-    peers: Mutex<BTreeMap<NodeId, (Instant, ManagerWellbeing)>>,
+    peer_reports: Mutex<BTreeMap<NodeId, (Instant, ManagerWellbeing)>>,
     /// Time at which this manager became the leader, or `None` if it is not the leader.
     leader_since: Mutex<Option<Instant>>,
     /// Warnings that the leader's control loops have set.
@@ -34,7 +34,7 @@ pub struct HealthTracker {
 impl HealthTracker {
     /// Returns this manager's health report.
     pub fn own_report(&self) -> ManagerWellbeing {
-        let mut report = lock(&self.own).clone();
+        let mut report = lock(&self.local_report).clone();
         report.version = env!("CARGO_PKG_VERSION").to_owned();
         let now = Instant::now();
         if let Some(OverloadPeriod { last_seen: last, total_delay: late }) =
@@ -54,7 +54,7 @@ impl HealthTracker {
     /// Returns the time until which missing worker heartbeats may be due to an overload of this or another manager.
     pub fn overload_grace_deadline(&self, grace: Duration) -> Option<Instant> {
         let report = lock(&self.overload).latest_overload(Instant::now());
-        let peers = lock(&self.peers);
+        let peers = lock(&self.peer_reports);
         let peers = peers.values().filter_map(|(received_at, health)| {
             let age = Duration::from_millis(health.busy_age_ms?);
             let delay = Duration::from_millis(health.busy_late_ms);
@@ -64,27 +64,27 @@ impl HealthTracker {
     }
 
     pub fn record_disk_space(&self, disk: Option<DiskSpace>) {
-        lock(&self.own).disk = disk;
+        lock(&self.local_report).disk = disk;
     }
 
     pub fn record_snapshot_success(&self, at_ms: u64) {
-        let mut report = lock(&self.own);
+        let mut report = lock(&self.local_report);
         report.snapshot_at_ms = at_ms;
         report.snapshot_failure.clear();
     }
 
     pub fn record_snapshot_failure(&self, reason: String) {
-        lock(&self.own).snapshot_failure = reason;
+        lock(&self.local_report).snapshot_failure = reason;
     }
 
     /// Records another manager's report.
     pub fn record_peer_report(&self, id: NodeId, health: ManagerWellbeing) {
-        lock(&self.peers).insert(id, (Instant::now(), health));
+        lock(&self.peer_reports).insert(id, (Instant::now(), health));
     }
 
     /// Returns the latest report of another manager, with the age of its overload brought up to date.
     pub fn peer_report(&self, id: NodeId) -> ManagerWellbeing {
-        let Some((received_at, mut health)) = lock(&self.peers).get(&id).cloned() else {
+        let Some((received_at, mut health)) = lock(&self.peer_reports).get(&id).cloned() else {
             return ManagerWellbeing::default();
         };
         let age = |age_ms| reportable_age_ms(received_at.elapsed() + Duration::from_millis(age_ms));
@@ -94,7 +94,7 @@ impl HealthTracker {
 
     /// Drops the reports of managers that are no longer in the group.
     pub fn retain_members(&self, is_member: impl Fn(NodeId) -> bool) {
-        lock(&self.peers).retain(|id, _| is_member(*id));
+        lock(&self.peer_reports).retain(|id, _| is_member(*id));
     }
 
     pub fn set_leader_since(&self, since: Option<Instant>) {

@@ -32,7 +32,8 @@ pub use acme::{decode_binding_key, rotate_account_keys};
 /// Time that workers get to reconnect after a recovery: twice their longest back-off plus some handshakes on a busy
 /// host.
 const RECOVERY_GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// Longest election over which leases keep running. After a longer one, workers are backing off before they reconnect.
+/// Longest election over which leases keep running. After a longer election the leases restart, because workers are
+/// then in back-off and need time to reconnect.
 const MAX_QUICK_ELECTION: Duration = Duration::from_secs(1);
 
 /// Starts the leader's or the follower's loops on each leadership change, for as long as the manager runs. After a
@@ -43,7 +44,7 @@ pub async fn run(context: ManagerContext, scope: Scope, mut recovered: bool) {
         "contact",
         &context,
         |ManagerContext { raft, dispatch, health: wellbeing, .. }| async move {
-            dispatch.contact.run(&raft, &dispatch.sessions, &wellbeing).await
+            dispatch.leader_contact.run(&raft, &dispatch.sessions, &wellbeing).await
         },
     );
     let mut leadership = context.raft.leadership();
@@ -59,14 +60,14 @@ pub async fn run(context: ManagerContext, scope: Scope, mut recovered: bool) {
                 drop(role);
                 leader_lost_at = Some(Instant::now());
             }
-            let mut since = lease_start(leader_lost_at, Instant::now());
+            let mut leases_start = lease_start(leader_lost_at, Instant::now());
             if recovered && current.this_node_leads_and_caught_up {
-                since = Instant::now() + RECOVERY_GRACE_PERIOD;
+                leases_start = Instant::now() + RECOVERY_GRACE_PERIOD;
                 recovered = false;
             }
             let leader_since = current.this_node_leads_and_caught_up.then(Instant::now);
             context.health.set_leader_since(leader_since);
-            if let Some(role) = start_role(&context, &scope, &current, since) {
+            if let Some(role) = start_role(&context, &scope, &current, leases_start) {
                 active_role = Some((current, role));
                 leader_lost_at = None;
             }
@@ -77,9 +78,9 @@ pub async fn run(context: ManagerContext, scope: Scope, mut recovered: bool) {
     }
 }
 
-/// Returns the time from which a new leader counts the leases of nodes that it has not seen. After a quick election
-/// this is when the previous leader, which saw them until then, was lost, so a worker that dies together with the
-/// leader is detected in time. After a longer gap the leases restart, so that workers have time to find a manager.
+/// Returns the time from which a new leader counts the leases of nodes that it has not seen. After a quick election,
+/// leases count from the loss of the previous leader, so that a worker that died together with that leader is detected
+/// in time. After a longer gap the leases restart, so that workers have time to find a manager.
 fn lease_start(leader_lost_at: Option<Instant>, now: Instant) -> Instant {
     leader_lost_at
         .filter(|lost_at| now.saturating_duration_since(*lost_at) <= MAX_QUICK_ELECTION)
@@ -90,7 +91,7 @@ fn start_role(
     context: &ManagerContext,
     scope: &Scope,
     leadership: &LeadershipState,
-    since: Instant,
+    leases_start: Instant,
 ) -> Option<Scope> {
     let term = leadership.term;
     if leadership.this_node_leads_and_caught_up {
@@ -100,7 +101,7 @@ fn start_role(
         spawn_loop(&role, "planning", context, planning::run);
         spawn_loop(&role, "CA rotation", context, ca_rotation::run);
         spawn_loop(&role, "certificates of routes", context, acme::run);
-        spawn_loop(&role, "liveness", context, move |context| liveness::run(context, since));
+        spawn_loop(&role, "liveness", context, move |context| liveness::run(context, leases_start));
         spawn_loop(&role, "managers", context, replace::run);
         spawn_loop(&role, "version", context, version::run);
         spawn_loop(&role, "networks", context, networks::run);

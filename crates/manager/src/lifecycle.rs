@@ -52,7 +52,7 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 pub async fn run(cli: ManagerArgs, host: HostEnvironment) -> anyhow::Result<()> {
     let mut signals = shutdown::SignalListener::listen()?;
     let data_dir = cli.data_dir.clone();
-    systemd::status("starting");
+    systemd::notify_status("starting");
     let raft_cell = Arc::new(OnceLock::new());
     // A manager that waits for its unlock key counts as ready, so the watchdog must already run.
     let _watchdog = AbortOnDropHandle::new(tokio::spawn(watchdog(raft_cell.clone())));
@@ -61,7 +61,7 @@ pub async fn run(cli: ManagerArgs, host: HostEnvironment) -> anyhow::Result<()> 
         started = Box::pin(RunningManager::start(cli, &host)) => started?,
         signal = signals.recv() => {
             tracing::info!(?signal, "stopping before the start was complete");
-            systemd::stopping("stopping");
+            systemd::notify_stopping("stopping");
             return Ok(());
         }
     };
@@ -73,16 +73,16 @@ pub async fn run(cli: ManagerArgs, host: HostEnvironment) -> anyhow::Result<()> 
         AbortOnDropHandle::new(runtime.spawn(scraping::run(manager.context.clone(), metrics)));
     let _disk =
         AbortOnDropHandle::new(runtime.spawn(disk::run(manager.context.clone(), data_dir.clone())));
-    systemd::status("becoming a member");
+    systemd::notify_status("becoming a member");
     let early_signal = tokio::select! {
-        joined = Box::pin(manager.participate()) => match joined {
+        joined = Box::pin(manager.join_and_start_loops()) => match joined {
             Ok(()) => None,
             Err(error) => return handle_join_error(error, &data_dir),
         },
         signal = signals.recv() => Some(signal),
     };
     if early_signal.is_none() {
-        systemd::ready("serving");
+        systemd::notify_ready("serving");
     }
     manager
         .run_until(async {
@@ -90,7 +90,7 @@ pub async fn run(cli: ManagerArgs, host: HostEnvironment) -> anyhow::Result<()> 
                 Some(signal) => signal,
                 None => signals.recv().await,
             };
-            systemd::stopping("stopping");
+            systemd::notify_stopping("stopping");
             signal
         })
         .await
@@ -142,12 +142,12 @@ impl RunningManager {
         if recover::finish_swap(&cli.data_dir)? {
             tracing::warn!("finished a recovery that was interrupted");
         }
-        // This must follow the swap that installs a recovery's files, because it moves the previous manager's removal
+        // This must follow `finish_swap`, which installs a recovery's files and moves the previous manager's removal
         // marker away.
         membership_check::ensure_not_removed(&cli.data_dir)?;
         let recovery = recover::load_pending(&cli.data_dir)?;
         let recovered = recovery.is_some();
-        // This must follow the swap, which installs new keys.
+        // This must follow `finish_swap` too, which installs new keys.
         let keys = Arc::new(unlock::open_key_store(&cli).await?);
         // Bind before bootstrapping or joining, so that a port in use leaves nothing half done.
         let cannot_listen = || format!("cannot listen on {} (--listen)", cli.listen);
@@ -184,13 +184,13 @@ impl RunningManager {
             health: Arc::default(),
             computations: Arc::default(),
             metrics: Default::default(),
-            background: host.background(),
+            background_executor: host.background_executor(),
             audit: Arc::default(),
             user: Arc::default(),
         };
         if let Some(recovery) = recovery {
             // Complete the recovery before serving, because the state still lists the old managers.
-            recover::complete(&context, &cli.data_dir, recovery).await?;
+            recover::commit_recovery(&context, &cli.data_dir, recovery).await?;
         }
         certificates::reissue_if_invalid(&context, &keys).await?;
         // Deny removed nodes before serving. The loop that keeps this list up to date starts later.
@@ -199,7 +199,7 @@ impl RunningManager {
         scope.spawn("recall", OnError::Shutdown, {
             let (raft, data_dir) = (context.raft.clone(), cli.data_dir.clone());
             async move {
-                let reason = raft.wait_for_rollback().await;
+                let reason = raft.wait_for_log_rollback().await;
                 // Persist this, because the managers that detected the rollback may be gone at the next start.
                 membership_check::write_removal_marker(&data_dir, &reason);
                 Err::<(), _>(anyhow::anyhow!(reason))
@@ -242,7 +242,7 @@ impl RunningManager {
     }
 
     /// Makes the manager a member if it is not one yet, and starts its leader or follower loops.
-    pub async fn participate(&mut self) -> anyhow::Result<()> {
+    pub async fn join_and_start_loops(&mut self) -> anyhow::Result<()> {
         let bootstrap = self.bootstrap.take();
         let Self { cli, name, context, keys, scope, recovered, .. } = &*self;
         let recovered = *recovered;
@@ -326,13 +326,13 @@ async fn start_raft(
     let cluster_id = identity.cluster_id.parse().context("the certificate names no cluster id")?;
     let mut config =
         RaftConfig::new(raft_dir(&cli.data_dir), cluster_id, node_id, cli.advertised().to_string());
-    config.keys = Some(keys.ring());
-    let client = TlsClient::manager(tls);
+    config.keys = Some(keys.keyring());
+    let client = TlsClient::for_any_manager(tls);
     let connector = move |address: &str, connect_timeout| {
         let options = ChannelOptions { connect_timeout, ..Default::default() };
         Ok(connect_lazy(address, &client, &options)?)
     };
-    RaftNode::start(host.apply_to_config(config), Arc::new(connector))
+    RaftNode::start(host.apply_to_raft_config(config), Arc::new(connector))
         .await
         .context("cannot start consensus")
 }

@@ -18,7 +18,7 @@ pub fn service<'a>(state: &'a State, text: &str) -> Result<&'a Service, ApiError
     if let Some(service) = service_exact(state, text) {
         return Ok(service);
     }
-    if let Some(queued) = state.queued(text) {
+    if let Some(queued) = state.queued_change(text) {
         return Err(not_created_error(state, queued));
     }
     let is_live = |service: &&Service| !service.removed;
@@ -46,7 +46,7 @@ fn not_created_error(state: &State, queued: &QueuedChange) -> ApiError {
 }
 
 /// Returns the normalized host name if a route has exactly this host.
-pub fn routed_host(state: &State, text: &str) -> Result<String, ApiError> {
+pub fn exact_route_host(state: &State, text: &str) -> Result<String, ApiError> {
     let first_service_route = || service_exact(state, text)?.routes().first();
     let hint = match (matching_route_host(state, text), first_service_route()) {
         (Some(host), _) if host == normalize_host(text) => return Ok(host),

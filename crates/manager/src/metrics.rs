@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use crate::api::control::log_targets;
 use crate::context::ManagerContext;
-use crate::dispatch::volumes::measure_sized;
+use crate::dispatch::volumes::measure_size_limited_parts;
 use crate::managers::member_status;
 use crate::usage;
 
@@ -153,7 +153,7 @@ pub async fn render(context: &ManagerContext) -> String {
     own.add(LEADER, &[], f64::from(is_leader));
     own.add(TERM, &[], leadership.term as f64);
     own.add(LOG_INDEX, &[], context.raft.view().applied_index as f64);
-    own.add(PANICS, &[], cluster_daemon::panics::recorded().len() as f64);
+    own.add(PANICS, &[], cluster_daemon::panics::read_own_record().len() as f64);
     let remaining_s = context.identity.leaf().not_after as f64 - ms_to_seconds(unix_time_ms());
     own.add(CERTIFICATE_EXPIRES, &[], remaining_s.floor());
     if let at_ms @ 1.. = context.health.own_report().snapshot_at_ms {
@@ -188,16 +188,16 @@ async fn render_cluster_metrics(context: &ManagerContext) -> String {
     };
     let (measured, parts, log_reports) = tokio::join!(
         usage::gather(context, &state, &request),
-        timeout(MEASURE_TIMEOUT, measure_sized(&context.dispatch.images, &state)),
+        timeout(MEASURE_TIMEOUT, measure_size_limited_parts(&context.dispatch.images, &state)),
         log_reports,
     );
     let (dispatch, clock) = (context.dispatch.clone(), context.clock.clone());
     let text = context.computations.scrapes.run(move || {
         let mut text = Exposition::default();
-        dispatch.failures.write(&mut text, &state);
+        dispatch.failure_counters.write(&mut text, &state);
         jobs::write(&mut text, &state, clock.now_ms());
         volumes::write(&mut text, &state, &parts.unwrap_or_default(), clock.now_ms());
-        certificates::write(&mut text, &state, clock.date_ms());
+        certificates::write(&mut text, &state, clock.wall_clock_ms());
         targets::write(&mut text, &state, &log_reports);
         cluster::render(&state, &measured) + &text.to_string()
     });

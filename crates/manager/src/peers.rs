@@ -25,7 +25,7 @@ impl PeerClients {
     }
 
     /// Returns all managers except this one.
-    pub fn others<'a>(
+    pub fn other_managers<'a>(
         &self,
         state: &'a State,
     ) -> impl Iterator<Item = &'a ManagerMember> + use<'a> {
@@ -35,7 +35,7 @@ impl PeerClients {
     }
 
     /// Returns a client on the connection that all requests to the manager at `address` share.
-    pub fn shared(&self, address: &str) -> Result<PeerClient<Channel>, ApiError> {
+    pub fn shared_client(&self, address: &str) -> Result<PeerClient<Channel>, ApiError> {
         let channel = self.raft.auxiliary_channel(address);
         let channel =
             channel.map_err(|error| ApiError::new(Code::Internal, error_chain(&*error)))?;
@@ -44,8 +44,8 @@ impl PeerClients {
 
     /// Returns a client with its own, lazily opened connection. Use it for streams that may stay unread for a long
     /// time.
-    pub fn dedicated(&self, address: &str) -> Result<PeerClient<Channel>, ApiError> {
-        let client = TlsClient::manager(&self.identity);
+    pub fn dedicated_client(&self, address: &str) -> Result<PeerClient<Channel>, ApiError> {
+        let client = TlsClient::for_any_manager(&self.identity);
         let channel = cluster_identity::connect_lazy(address, &client, &ChannelOptions::default());
         Ok(PeerClient::new(
             channel.map_err(|error| ApiError::new(Code::Internal, error_chain(&error)))?,

@@ -39,14 +39,14 @@ pub async fn begin_rotation(context: &ManagerContext, state: &State) -> Result<S
 }
 
 fn generate_ca(context: &ManagerContext, owner: &str) -> Result<InternalCa, ApiError> {
-    let new = RouteCa::create(owner, context.clock.date_ms() / 1000)
+    let new = RouteCa::create(owner, context.clock.wall_clock_ms() / 1000)
         .map_err(|error| ApiError::new(Code::Internal, error_chain(&error)))?;
     let key_pem = Secret::new(new.key_pem().expose().to_owned());
     Ok(InternalCa { certificate_pem: new.cert_pem().to_owned(), key_pem })
 }
 
 /// Issues a new key and certificate for each host.
-pub fn issue(
+pub fn issue_certificates(
     ca: &InternalCa,
     state: &State,
     hosts: Vec<String>,

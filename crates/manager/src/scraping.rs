@@ -40,7 +40,10 @@ pub async fn run(context: ManagerContext, address: SocketAddr) {
 }
 
 /// Proposes a change of the scraping settings, and waits until it is applied.
-pub async fn change(context: &ManagerContext, change: ScrapingChange) -> Result<(), ApiError> {
+pub async fn propose_change(
+    context: &ManagerContext,
+    change: ScrapingChange,
+) -> Result<(), ApiError> {
     let (change, at_ms) = (MonitoringChange::Scraping(change), context.clock.now_ms());
     context.propose(Command::ChangeMonitoring { change, at_ms }).await.map(drop)
 }
@@ -72,7 +75,7 @@ async fn register_metrics_port(context: &ManagerContext, port: u16) {
         };
         if is_outdated
             && let Err(failure) =
-                change(context, ScrapingChange::ManagerPort { manager, port }).await
+                propose_change(context, ScrapingChange::ManagerPort { manager, port }).await
         {
             tracing::debug!(reason = %failure, "failed to record the metrics port; retrying");
             tokio::time::sleep(backoff.next_delay()).await;

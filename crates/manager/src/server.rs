@@ -10,11 +10,13 @@
 //! - Users and unauthenticated clients are served on low-priority threads, so that a flood of requests slows users down
 //!   long before it causes a node's lease to expire.
 //!
-//! Handshakes have dedicated threads too. Otherwise thousands of workers that connect at once would delay the pings of
-//! open sessions, until these sessions time out and reconnect as well. Handshakes keep the normal priority, because
-//! workers must reconnect within their lease. They run newest first: in arrival order, clients would time out while
-//! they are queued. This costs two more threads and 1 MiB, and an early client may have to retry. The alternative, a
-//! longer Raft heartbeat interval, would slow down elections.
+//! Handshakes have dedicated threads too, at the cost of two more threads and 1 MiB. Otherwise thousands of workers
+//! that connect at once would delay the pings of open sessions, until these sessions time out and reconnect as well.
+//! The alternative, a longer Raft heartbeat interval, would slow down elections.
+//!
+//! The handshake threads keep the normal priority, because workers must reconnect within their lease. They serve the
+//! newest connection first: in arrival order, clients would time out while they are queued. An early client may
+//! therefore have to retry.
 
 mod response_headers;
 
@@ -74,19 +76,19 @@ const MANAGER_BACKLOG: usize = 64;
 /// arrive later.
 const WORKER_BACKLOG: usize = 4096;
 
-/// Serves until `stop` is cancelled, and refuses new connections once `closing` is cancelled. Users are served on the
-/// user runtime of `host`, or on the caller's runtime if `host` has none.
+/// Serves until `stop` is cancelled, and refuses new connections once `stop_accepting` is cancelled. Users are served
+/// on the user runtime of `host`, or on the caller's runtime if `host` has none.
 pub fn run(
     context: ManagerContext,
     listener: NetListener,
     tls: &TlsIdentity,
-    closing: CancellationToken,
+    stop_accepting: CancellationToken,
     stop: CancellationToken,
     host: &HostEnvironment,
 ) -> impl Future<Output = anyhow::Result<()>> + use<> {
     let server = TlsServer::new(tls, AlpnProtocol::Grpc)
         .with_handshake_runtime(host.handshake_runtime.clone());
-    let incoming = serve_tls_until(listener, server, closing.cancelled_owned());
+    let incoming = serve_tls_until(listener, server, stop_accepting.cancelled_owned());
     let (known_users, sync_users) = UserAuthorizer::from_raft(&context.raft);
     let access = AccessLayer::new(tls, &known_users, &context.raft);
     // Cancelled when the user and worker servers have finished. Managers are served until then, because the pending
@@ -190,7 +192,7 @@ struct ConnectionAcceptor {
     user_permits: Arc<Semaphore>,
     unauthenticated_permits: Arc<Semaphore>,
     /// Rate limit for warnings, so that a connection flood does not flood the log.
-    log_gate: LogRateLimiter,
+    log_limiter: LogRateLimiter,
 }
 
 impl ConnectionAcceptor {
@@ -203,8 +205,8 @@ impl ConnectionAcceptor {
     ) -> Self {
         let user_permits = Arc::new(Semaphore::new(max_users));
         let unauthenticated_permits = Arc::new(Semaphore::new(max_unauthenticated));
-        let log_gate = LogRateLimiter::default();
-        Self { identity, users, queues, user_permits, unauthenticated_permits, log_gate }
+        let log_limiter = LogRateLimiter::default();
+        Self { identity, users, queues, user_permits, unauthenticated_permits, log_limiter }
     }
 
     /// Routes connections until `incoming` ends, and then waits forever. Returning would close the accept queues, which
@@ -245,7 +247,7 @@ impl ConnectionAcceptor {
             }
             return;
         }
-        if let Some(suppressed) = self.log_gate.check(Instant::now()) {
+        if let Some(suppressed) = self.log_limiter.try_acquire(Instant::now()) {
             let addr = connection.info().addr;
             tracing::warn!(%addr, suppressed, "user connection limit reached; closing the new connection");
         }
@@ -338,7 +340,7 @@ mod tests {
         let authorizer = UserAuthorizer::denying(revoked, "a3");
         let acceptor = ConnectionAcceptor::new(manager_identity.clone(), authorizer, queues, 1, 1);
         let _acceptor = AbortOnDropHandle::new(tokio::spawn(acceptor.run(incoming)));
-        let member = |role, node| TlsClient::manager(&issue_identity(&ca, role, node));
+        let member = |role, node| TlsClient::for_any_manager(&issue_identity(&ca, role, node));
         let anonymous = || TlsClient::anonymous(&manager_identity).unwrap();
 
         let _first = dial(member(Role::Admin, "a1"), &address);

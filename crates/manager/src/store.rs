@@ -11,7 +11,7 @@ pub async fn propose(
     raft: &RaftNode,
     command: impl Into<Envelope>,
 ) -> Result<(u64, ApplyReply), ApiError> {
-    let applied = raft.propose(command).await.map_err(to_failure)?;
+    let applied = raft.propose(command).await.map_err(to_api_error)?;
     Ok((applied.index, applied.reply))
 }
 
@@ -20,10 +20,12 @@ pub async fn read(raft: &RaftNode, stale: bool) -> Result<StateView, ApiError> {
     if stale || is(Mutant::StaleRead) {
         return Ok(raft.view());
     }
-    raft.read_index().await.map_err(|error| ApiError::new(Code::NoLeader, error_chain(&error)))
+    raft.linearizable_read()
+        .await
+        .map_err(|error| ApiError::new(Code::NoLeader, error_chain(&error)))
 }
 
-fn to_failure(error: ProposeError) -> ApiError {
+fn to_api_error(error: ProposeError) -> ApiError {
     let code = match error {
         ProposeError::Refused(refusal) => return refusal.into(),
         ProposeError::Unknown { .. } => Code::UnknownOutcome,

@@ -52,7 +52,7 @@ pub async fn gather(
     state: &State,
     request: &CollectUsageRequest,
 ) -> ClusterUsage {
-    let peer_requests = context.peers.others(state).map(|manager| {
+    let peer_requests = context.peers.other_managers(state).map(|manager| {
         let future = async move {
             let response = query_peer(context, &manager.address, request).await;
             response.map_err(|error| format!("manager {} {error}", manager.name))
@@ -79,7 +79,7 @@ async fn query_peer(
 ) -> Result<CollectUsageResponse, &'static str> {
     const NO_RESPONSE: &str = "does not answer";
     let timeout = if request.watch { PEER_TIMEOUT + FIRST_SAMPLE_TIMEOUT } else { PEER_TIMEOUT };
-    let mut peer = context.peers.shared(address).map_err(|_| NO_RESPONSE)?;
+    let mut peer = context.peers.shared_client(address).map_err(|_| NO_RESPONSE)?;
     match tokio::time::timeout(timeout, peer.collect_usage(request.clone())).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) if code_of(&status) == Some(Code::OlderManager) => {
@@ -104,7 +104,7 @@ impl ClusterUsage {
     }
 
     /// Returns messages for users that name the ready workers among `nodes` without a report, and give the reason.
-    pub fn notices(&self, nodes: &[&Node]) -> Vec<String> {
+    pub fn missing_report_notices(&self, nodes: &[&Node]) -> Vec<String> {
         let missing = nodes.iter().copied().filter(|node| self.for_node(node.id).is_none());
         let up = missing.filter(|node| node.state == NodeState::Ready);
         let (older, unreported): (Vec<&Node>, Vec<&Node>) =

@@ -55,13 +55,13 @@ pub async fn gather(
     let (state, measurements) = (context.raft.view().state, measurements.clone());
     let now = crate::leader::alerts::planner_now(context);
     let evaluation = context
-        .background
+        .background_executor
         .run(move || evaluate(&state, &WarningInputs::new(&state, managers, measurements, now)));
     evaluation.await.map_err(|error| ApiError::new(Code::Internal, error.to_string()))
 }
 
-fn evaluate(state: &State, observed: &WarningInputs) -> Vec<ClusterWarning> {
-    let WarningInputs { managers, settings, volumes, measurements, now } = observed;
+fn evaluate(state: &State, inputs: &WarningInputs) -> Vec<ClusterWarning> {
+    let WarningInputs { managers, settings, volumes, measurements, now } = inputs;
     let mut found = nodes::membership_warnings(&managers.managers);
     found.extend(managers.leader_warnings.iter().cloned().filter_map(warnings::from_pb));
     found.extend(
@@ -74,13 +74,16 @@ fn evaluate(state: &State, observed: &WarningInputs) -> Vec<ClusterWarning> {
     );
     found.extend(routes::warnings(state));
     found.extend(acme::typed_warnings(state, now.wall_ms));
-    found.extend(warnings::for_settings(settings, volumes, now.ms));
-    // The failure warning replaces the overdue warning, but must not resolve the overdue alert.
+    found.extend(warnings::backup_settings_warning(settings, volumes, now.ms));
+    // While a state backup fails, only the failure warning is produced. Carry over an open overdue warning, so that its
+    // alert is not reported as resolved.
     if found.iter().any(|warning| warning.kind == WarningKind::StateBackupFailed) {
         found.extend(carry_over_warning(state, WarningKind::StateBackupOverdue, ""));
     }
     for volume in volumes {
-        found.extend(volume.parts.iter().flat_map(|part| warnings::for_part(volume, part, now.ms)));
+        found.extend(
+            volume.parts.iter().flat_map(|part| warnings::warnings_for_part(volume, part, now.ms)),
+        );
         found.extend(space::volume_warnings(state, volume));
     }
     found.extend(log_targets::warnings(state, measurements));

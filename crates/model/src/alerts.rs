@@ -1,8 +1,10 @@
 //! Replicated alerting state: the alert targets, the open alerts, and the outbox of undelivered messages. Users and
 //! stored field names call an alert a *trouble*.
 //!
-//! A message is recorded before it is sent, so every leader sends it under the same id. A message refers to a task
-//! instead of containing its log lines, which never enter the Raft log. All types here are stored by field name.
+//! A message is written to the Raft log before it is sent, so a new leader resends it under the same id. A task's
+//! output never enters the Raft log, so a message holds only the task's id, and the lines are attached on delivery.
+//!
+//! All types here are stored by field name.
 
 pub mod mail;
 pub mod target;
@@ -46,7 +48,7 @@ impl AlertState {
     }
 
     /// Returns the targets that accept messages.
-    pub fn recipients(&self) -> impl Iterator<Item = (&String, &Arc<AlertTarget>)> {
+    pub fn message_targets(&self) -> impl Iterator<Item = (&String, &Arc<AlertTarget>)> {
         self.targets.iter().filter(|(_, target)| target.spec.accepts_messages())
     }
 
@@ -56,7 +58,7 @@ impl AlertState {
             return None;
         }
         self.troubles
-            .get(&AlertKind::Warning.key(&kind.qualify(&kind.object(name))))
+            .get(&AlertKind::Warning.key(&kind.qualify_object(&kind.object(name))))
             .map(AsRef::as_ref)
     }
 
@@ -79,10 +81,12 @@ pub enum AlertKind {
     /// Many nodes became unreachable at once.
     Storm,
     NodeDown,
+    /// A manager is unreachable.
     ManagerSilent,
     UpdateFailed,
     JobFailed,
     ServiceFails,
+    /// A service has tasks that stay pending.
     ServiceWaits,
     ServiceDown,
     TargetFails,
@@ -130,7 +134,7 @@ impl AlertKind {
 pub struct Alert {
     pub id: u64,
     pub kind: AlertKind,
-    /// The affected object. For a warning, this includes the warning's kind: see [`WarningKind::qualify`].
+    /// The affected object. For a warning, this includes the warning's kind: see [`WarningKind::qualify_object`].
     pub object: String,
     pub began_ms: u64,
     pub text: String,
@@ -207,6 +211,7 @@ pub enum AlertChange {
         name: String,
     },
     SetMail(Box<MailChange>),
+    /// Stores the result of the leader's alert evaluation.
     Record(Box<AlertUpdate>),
     /// Records a successful delivery. `message` is `None` for a test message or a heartbeat request.
     Delivered {

@@ -62,19 +62,20 @@ struct ApplyContext<'a> {
 
 /// Applies one Raft log entry.
 pub fn apply_entry(state: &mut State, index: u64, entry: &Envelope) -> ApplyOutcome {
-    let outcome = apply_as(state, index, &entry.body, &entry.user, entry.at_ms);
+    let outcome = apply_as_user(state, index, &entry.body, &entry.user, entry.at_ms);
     if outcome.reply.is_ok() && entry.version > state.version() {
         state.tables.version = entry.version;
     }
     outcome
 }
 
-/// Applies a command without an envelope, for example to the draft of a plan.
+/// Applies a command without an envelope, for example to the private copy of the state on which a planner tries its
+/// steps.
 pub fn apply(state: &mut State, index: u64, command: &Command) -> ApplyOutcome {
-    apply_as(state, index, command, "", None)
+    apply_as_user(state, index, command, "", None)
 }
 
-fn apply_as(
+fn apply_as_user(
     state: &mut State,
     index: u64,
     command: &Command,
@@ -100,7 +101,7 @@ impl ApplyContext<'_> {
             Command::RaiseVersion => Ok(ApplyReply::Done),
             Command::WriteService(write) => self.apply_service_write(write),
             Command::RemoveService { id, version, .. } => {
-                self.remove_service_and_pauses(*id, *version)
+                self.remove_service_and_unpause(*id, *version)
             }
             Command::RollBackService { id, version, to, at_ms } => {
                 self.roll_back_service(*id, *version, *to, *at_ms)
@@ -111,7 +112,7 @@ impl ApplyContext<'_> {
             }
             Command::RegisterNode { id, name, at_ms } => self.register_node(*id, name, *at_ms),
             Command::NodeReady { id, description, at_ms } => {
-                self.node_ready(*id, description, *at_ms)
+                self.mark_node_ready(*id, description, *at_ms)
             }
             Command::UpdateNode { id, version, spec, .. } => self.update_node(*id, *version, spec),
             Command::RemoveNode { id, force, at_ms } => self.remove_node(*id, *force, *at_ms),
@@ -127,7 +128,9 @@ impl ApplyContext<'_> {
             Command::RecordStatus { reports } => Ok(self.record_status(reports)),
             Command::UpdateUpkeep { version, upkeep } => self.update_maintenance(*version, *upkeep),
             Command::SetLease { version, lease_ms } => self.set_lease(*version, *lease_ms),
-            Command::Recover { version, id, manager } => self.recover(*version, *id, manager),
+            Command::Recover { version, id, manager } => {
+                self.recover_quorum(*version, *id, manager)
+            }
             Command::Secure(change) => self.change_security(change),
             Command::CreateNetwork { id, spec, pool, at_ms } => {
                 self.create_network(*id, spec, *pool, *at_ms)
@@ -156,7 +159,7 @@ impl ApplyContext<'_> {
                 self.create_volume(name, spec, from.as_ref(), *at_ms)
             }
             Command::RemoveVersion { kind, name, version, force } => {
-                self.remove_version(*kind, name, *version, *force)
+                self.remove_file_version(*kind, name, *version, *force)
             }
             Command::UpdateVolume { name, spec } => self.update_volume(name, spec),
             Command::RemoveVolume { name, at_ms } => self.remove_volume(name, *at_ms),
@@ -168,13 +171,13 @@ impl ApplyContext<'_> {
                 Ok(self.record_volume_reports(*node, copied, discarded, *at_ms))
             }
             Command::SetLogin { scope, credentials, at_ms } => {
-                self.set_login(scope, credentials.as_ref(), *at_ms)
+                self.set_registry_login(scope, credentials.as_ref(), *at_ms)
             }
             Command::ChangeUsers(change) => self.change_users(change),
-            Command::WithdrawChanges { changes } => Ok(self.withdraw_changes(changes)),
+            Command::WithdrawChanges { changes } => Ok(self.withdraw_queued_changes(changes)),
             Command::ChangeIngress(change) => self.change_ingress(change),
             Command::ChangeCertificates(change) => self.change_certificates(change),
-            Command::ChangeData { change, at_ms } => self.change_data(change, *at_ms),
+            Command::ChangeData { change, at_ms } => self.change_data_protection(change, *at_ms),
             Command::ChangeMonitoring { change, at_ms } => self.change_monitoring(change, *at_ms),
             Command::RecordEvents { events, .. } => {
                 self.record_observed_events(events);
@@ -212,7 +215,7 @@ impl ApplyContext<'_> {
         let mut cluster = cluster.clone();
         cluster.version = self.index;
         self.state.tables.cluster = Some(Arc::new(cluster));
-        self.state.derive_roles();
+        self.state.update_manager_colocation();
         Ok(ApplyReply::Done)
     }
 
@@ -221,7 +224,7 @@ impl ApplyContext<'_> {
         let cluster = Arc::make_mut(cluster);
         edit(cluster);
         cluster.version = self.index;
-        self.state.derive_roles();
+        self.state.update_manager_colocation();
         Ok(ApplyReply::Done)
     }
 
@@ -245,7 +248,7 @@ impl ApplyContext<'_> {
         if was_serving != task.is_serving() && self.is_load_balanced(&task) {
             self.state.tables.endpoints_version = self.index;
             if was_serving && !task.status.state.is_terminal() {
-                task.withdrawn = self.index;
+                task.withdrawn_index = self.index;
             }
         } else if was_up != task.is_up() && self.has_address(&task) {
             // Peer tasks discover each other by name before they accept connections.
@@ -273,8 +276,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Returns whether a task on the node is an endpoint, or will be one once the node is ready. Endpoint changes are
-    /// sent to all workers, so nodes without endpoints must not cause one when they come or go.
+    /// Returns whether a task on the node is an endpoint, or will be one once the node is ready. Each endpoint change
+    /// is sent to all workers, so the endpoints version is not bumped when a node without such tasks joins or leaves.
     fn has_backends(&self, node: NodeId) -> bool {
         self.state
             .tasks_of_node_filtered(node, |service| self.is_exposed(service))
@@ -300,7 +303,7 @@ impl ApplyContext<'_> {
             }),
             ..TaskStatus::new(ObservedState::Lost, at_ms)
         };
-        self.record_lost(&task);
+        self.record_task_lost(&task);
         self.mark_parts_written(&task, before);
         self.write_task(task);
     }
@@ -317,11 +320,11 @@ impl ApplyContext<'_> {
             // change its message. `readiness` is the sequence number that orders these reports.
             let is_newer = state == report.state
                 && !state.is_terminal()
-                && report.readiness > task.status.readiness;
+                && report.readiness > task.status.readiness_seq;
             if is_newer {
                 let mut task = task.clone();
                 task.status.ready = report.ready && state == ObservedState::Running;
-                task.status.readiness = report.readiness;
+                task.status.readiness_seq = report.readiness;
                 task.status.details.edit(|details| {
                     details.set_message(report.message.clone(), report.conditions.clone())
                 });
@@ -330,6 +333,7 @@ impl ApplyContext<'_> {
                 accepted += 1;
                 continue;
             }
+            // `is(Mutant::…)` enables a deliberate bug, with which mutation tests prove that they detect it.
             if !state.can_advance_to(report.state) && !is(Mutant::StatusGoesBack) {
                 continue;
             }
@@ -345,7 +349,7 @@ impl ApplyContext<'_> {
                 oom: report.oom,
                 started_at_ms,
                 ready: report.ready && report.state == ObservedState::Running,
-                readiness: report.readiness,
+                readiness_seq: report.readiness,
                 details: Sparse::new(StatusDetails {
                     message: report.message.clone(),
                     error: report.error.clone(),

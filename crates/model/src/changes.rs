@@ -36,7 +36,7 @@ pub struct TaskChange {
     pub service: ServiceId,
     pub node: Option<NodeId>,
     /// Whether the worker may need a new assignment, because more than its own reported status changed.
-    pub assignment: bool,
+    pub affects_assignment: bool,
 }
 
 impl State {
@@ -45,20 +45,23 @@ impl State {
         let (old, new) = (&since.tables, &self.tables);
         let volumes = self.volumes_changed_since(since);
         let mut tasks: Vec<TaskChange> = old.tasks.diff(&new.tasks).map(task_change).collect();
-        let mut withheld = self.restore_gate_changes(since, &volumes);
-        let endpoints = old.endpoints_version != new.endpoints_version || !withheld.is_empty();
-        withheld.retain(|id| tasks.iter().all(|change| change.task != *id));
-        tasks.extend(withheld.into_iter().filter_map(|id| self.task(id)).map(|task| TaskChange {
-            task: task.id,
-            service: task.service,
-            node: task.node,
-            assignment: false,
+        let mut restore_affected = self.tasks_with_changed_restore_gate(since, &volumes);
+        let endpoints =
+            old.endpoints_version != new.endpoints_version || !restore_affected.is_empty();
+        restore_affected.retain(|id| tasks.iter().all(|change| change.task != *id));
+        tasks.extend(restore_affected.into_iter().filter_map(|id| self.task(id)).map(|task| {
+            TaskChange {
+                task: task.id,
+                service: task.service,
+                node: task.node,
+                affects_assignment: false,
+            }
         }));
         StateDiff {
             cluster: old.cluster != new.cluster,
             endpoints,
             trust: trust_version(old) != trust_version(new),
-            logins: logins_version(old) != logins_version(new),
+            logins: logins_fingerprint(old) != logins_fingerprint(new),
             volumes,
             discards: !self.has_same_discards(since),
             nodes: old.nodes.diff(&new.nodes).map(|item| *diff_key(&item)).collect(),
@@ -73,7 +76,7 @@ fn trust_version(tables: &crate::state::Tables) -> u64 {
 }
 
 /// Returns a fingerprint that changes whenever a login is added, changed or removed.
-fn logins_version(tables: &crate::state::Tables) -> (usize, u64) {
+fn logins_fingerprint(tables: &crate::state::Tables) -> (usize, u64) {
     let logins = tables.logins.values();
     logins.fold((0, 0), |(count, last), login| (count + 1, last.max(login.version)))
 }
@@ -90,11 +93,16 @@ fn task_change(difference: EntryDiff<'_, Task>) -> TaskChange {
         EntryDiff::Added(task) | EntryDiff::Removed(task) => (task, true),
         EntryDiff::Changed { old, new } => (new, assignment_fields(old) != assignment_fields(new)),
     };
-    TaskChange { task: task.id, service: task.service, node: task.node, assignment }
+    TaskChange {
+        task: task.id,
+        service: task.service,
+        node: task.node,
+        affects_assignment: assignment,
+    }
 }
 
 /// Returns the fields of a task that its worker receives. A task that managers consider terminated is sent as
 /// terminated.
 fn assignment_fields(task: &Task) -> (Option<NodeId>, DesiredState, u64, bool) {
-    (task.node, task.desired, task.withdrawn, task.status.state.is_terminal())
+    (task.node, task.desired, task.withdrawn_index, task.status.state.is_terminal())
 }

@@ -46,7 +46,7 @@ pub struct MaintenanceSettings {
 }
 
 /// Minimum time for which a manager must be unreachable before it is replaced. This is well above the duration of a
-/// restart.
+/// restart, so that a restarting manager is not replaced.
 pub const MIN_REPLACE_DEAD_AFTER_MS: u64 = 10_000;
 pub const MIN_SNAPSHOT_INTERVAL_MS: u64 = 1_000;
 pub const MAX_SNAPSHOTS_KEPT: u32 = 1_000;

@@ -137,7 +137,8 @@ pub enum Command {
         credentials: Option<LoginCredentials>,
         at_ms: u64,
     },
-    /// Creates a network. The first network also sets `pool`, from which the ranges of all networks are allocated.
+    /// Creates a network. The command for the cluster's first network also sets the address `pool`, from which the
+    /// ranges of all networks are allocated.
     CreateNetwork {
         id: NetworkId,
         spec: NetworkSpec,
@@ -214,7 +215,8 @@ pub enum Command {
         version: u32,
         force: bool,
     },
-    /// Records the transfers that a worker has copied and the copies that it has deleted.
+    /// Records a worker's reports on volume transfers (`copied`), and the volume copies that it has deleted
+    /// (`discarded`).
     RecordVolumes {
         node: NodeId,
         copied: Vec<TransferReport>,

@@ -32,8 +32,8 @@ pub enum ConstraintKey {
     NodeId,
     NodeHostname,
     NodeIp,
-    /// `node.role` as it is parsed, and as 0.1.0 and 0.2.0 stored it: every node that runs tasks is a worker. Managers
-    /// store [`ConstraintKey::MachineRole`] instead.
+    /// `node.role` with its legacy meaning: every node that runs tasks is a worker. The parser returns this variant,
+    /// and releases 0.1.0 and 0.2.0 stored it. See [`ConstraintKey::MachineRole`] for the current meaning.
     NodeRole,
     PlatformOs,
     PlatformArch,
@@ -88,8 +88,8 @@ impl Constraint {
     /// Returns the constraint with the architecture names that nodes and images use, such as amd64 and arm64. Docker's
     /// nodes report the kernel's names instead.
     ///
-    /// Call this when a spec is admitted. [`Constraint::matches_node`] must not normalize, because `apply` calls it and
-    /// managers of the first release compare the names literally.
+    /// Call this when a spec is admitted. [`Constraint::matches_node`] must not normalize: `apply` calls it, and
+    /// managers of the first release compare the names literally, so managers would reach different states.
     pub fn with_normalized_arch(&self) -> Self {
         let mut normalized = self.clone();
         if self.key != ConstraintKey::PlatformArch {

@@ -54,9 +54,10 @@ pub fn accepts_connections(state: &State, task: &Task) -> bool {
 
 /// Like [`accepts_connections`], but ignores restores.
 pub fn accepts_connections_ignoring_restore(state: &State, task: &Task) -> bool {
-    // Tasks without an address are not announced before they are ready.
-    let is_announced = || task.is_up() && state.addresses_of_task(task).next().is_some();
-    task.is_serving() || is_announced() && falls_back_to_unhealthy(state, task.service)
+    // A task that is running but not ready can be reached only through its own network address, so the fallback to
+    // unhealthy tasks requires one.
+    let is_addressable = || task.is_up() && state.addresses_of_task(task).next().is_some();
+    task.is_serving() || is_addressable() && falls_back_to_unhealthy(state, task.service)
 }
 
 /// Returns whether any running task of a service may receive connections, because the service keeps unhealthy tasks and

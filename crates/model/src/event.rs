@@ -42,7 +42,7 @@ pub struct Event {
     /// The user whose command caused the event. Empty if the cluster acted on its own.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
-    /// The event that caused this event.
+    /// The cursor of the earlier event that caused this event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follows: Option<EventCursor>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -202,7 +202,7 @@ impl Event {
         }
     }
 
-    pub fn count(&self) -> u32 {
+    pub fn occurrences(&self) -> u32 {
         self.repeats.map_or(1, |repeats| repeats.count)
     }
 }

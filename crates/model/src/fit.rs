@@ -34,8 +34,8 @@ pub enum PlacementObstacle {
     /// A service publishes the port on every worker.
     PublishedPort(NodePort),
     MaxPerNode,
-    /// The node has capacity, but reserves it for a task that has precedence and still waits for more. Only planners
-    /// report this.
+    /// The node has capacity, but reserves it for a task that has precedence and waits for more capacity to become
+    /// free. Only planners report this.
     Reserved,
     Unhealthy,
     Down,
@@ -69,7 +69,7 @@ pub enum PlacementObstacle {
 
 impl PlacementObstacle {
     /// Returns whether the obstacle is a lack of capacity, which disappears when tasks leave the node.
-    pub fn is_capacity(self) -> bool {
+    pub fn is_lack_of_capacity(self) -> bool {
         match self {
             PlacementObstacle::Cpu
             | PlacementObstacle::Memory
@@ -138,8 +138,8 @@ pub fn is_stopping(task: &Task) -> bool {
     task.desired > DesiredState::Running
 }
 
-/// Returns the named resources that the task would get, or the first obstacle. This is the check of `apply`, so it must
-/// give the same result in every release.
+/// Returns the named resources that the task would get, or the first obstacle. `apply` calls this function, and
+/// managers of different releases must reach the same state, so its result must never change between releases.
 pub fn fits(
     state: &State,
     node: &Node,
@@ -148,7 +148,7 @@ pub fn fits(
     if let Some(obstacle) = static_obstacle_in_apply(state, node, request) {
         return Err(obstacle);
     }
-    let used = state.usage(node.id).reserved;
+    let used = state.node_usage(node.id).reserved;
     if let Some(obstacle) =
         resource_obstacle(node.description.capacity, used, request.spec.reservations)
     {
@@ -226,7 +226,7 @@ pub fn capability_obstacle(
             return Some(PlacementObstacle::NoRouter);
         }
     }
-    (state.is_encrypted(spec) && node.description.worker.encryption.is_none())
+    (state.uses_encrypted_network(spec) && node.description.worker.encryption.is_none())
         .then_some(PlacementObstacle::NoEncryption)
 }
 
@@ -281,7 +281,9 @@ pub fn rollback_obstacle(
 ) -> Option<PlacementObstacle> {
     let has_failed = request.spec.uses_volumes()
         && state.parts_for(request).any(|(.., part)| {
-            state.failed_rollback(part).is_some_and(|service| service.id == request.service)
+            state
+                .service_with_failed_rollback(part)
+                .is_some_and(|service| service.id == request.service)
         });
     has_failed.then_some(PlacementObstacle::RollbackFailed)
 }
@@ -300,7 +302,7 @@ pub fn pinning_obstacle(
     node: NodeId,
     request: PlacementRequest<'_>,
 ) -> Option<PlacementObstacle> {
-    if request.task.extras.target.is_some_and(|target| target != node) {
+    if request.task.extras.pinned_node.is_some_and(|target| target != node) {
         return Some(PlacementObstacle::PinnedElsewhere);
     }
     if !request.spec.uses_volumes() {
@@ -309,13 +311,13 @@ pub fn pinning_obstacle(
     if state.volume_homes(request).any(|(_, home)| home != node) {
         return Some(PlacementObstacle::VolumeElsewhere);
     }
-    state.closed_volume(request).map(|_| PlacementObstacle::VolumeMoving)
+    state.unavailable_volume(request).map(|_| PlacementObstacle::VolumeMoving)
 }
 
 /// Returns the node to which the task is pinned by its target or its volumes, if any.
 pub fn pinned_node(state: &State, request: PlacementRequest<'_>) -> Option<NodeId> {
     let home = || state.volume_homes(request).map(|(_, home)| home).next();
-    request.task.extras.target.or_else(home)
+    request.task.extras.pinned_node.or_else(home)
 }
 
 /// Checks that the node currently accepts tasks.
@@ -362,7 +364,7 @@ pub fn resource_obstacle(
 }
 
 fn projected_usage(state: &State, node: NodeId, projection: NodeProjection<'_>) -> Resources {
-    let mut used = state.usage(node).reserved;
+    let mut used = state.node_usage(node).reserved;
     for task in active_tasks(state, node).filter(|task| (projection.is_gone)(task)) {
         let Some(held) = task_spec(state, task).map(|spec| spec.reservations) else { continue };
         used.cpu_nanos = used.cpu_nanos.saturating_sub(held.cpu_nanos);
@@ -406,11 +408,11 @@ pub fn extra_obstacle(
             return Some(PlacementObstacle::Generic(index));
         }
     }
-    for port in spec.host_ports.iter().map(|port| port.port()) {
+    for port in spec.host_ports.iter().map(|port| port.node_port()) {
         if state.port_owner(port).is_some() {
             return Some(PlacementObstacle::PublishedPort(port));
         }
-        if others().any(|other| other.host_ports.iter().any(|held| held.port() == port)) {
+        if others().any(|other| other.host_ports.iter().any(|held| held.node_port() == port)) {
             return Some(PlacementObstacle::HostPort(port));
         }
     }
@@ -420,7 +422,7 @@ pub fn extra_obstacle(
 }
 
 /// Returns the unallocated amount of a generic resource on a node.
-pub fn free_generic(state: &State, node: &Node, kind: &str) -> u64 {
+pub fn free_generic_resource(state: &State, node: &Node, kind: &str) -> u64 {
     let held =
         active_tasks(state, node.id).filter_map(|task| task_spec(state, task)?.generic.get(kind));
     let used = held.fold(0u64, |sum, held| sum.saturating_add(*held));
@@ -444,7 +446,7 @@ fn count_service_tasks(
         }
         if task.slot != request.task.slot {
             *filled.entry(task.slot).or_default() += u32::from(task.fills_slot());
-        } else if request.task.extras.beside == Some(task.id) {
+        } else if request.task.extras.overlaps_with == Some(task.id) {
             beside = 1;
         }
     }

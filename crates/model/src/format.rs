@@ -5,7 +5,8 @@
 //! must never rename or remove one.
 //!
 //! A cluster may have a million tasks, so tasks, plans and status reports are stored by position instead, with postcard.
-//! Each such row ends with an optional extension, which is stored by name and holds the row's newer fields.
+//! Each such *row* (one task, plan step or report) ends with an optional JSON extension, which holds the row's newer
+//! fields.
 //!
 //! Until every manager of a cluster runs 0.4.0, the encoders write the formats of 0.3.0; see [`crate::legacy`].
 
@@ -91,7 +92,7 @@ pub fn encode_command(envelope: &Envelope) -> Result<Vec<u8>, FormatError> {
 /// Decodes a command of this or any earlier release.
 pub fn decode_command(bytes: &[u8]) -> Result<Envelope, FormatError> {
     let (&first, rest) = bytes.split_first().ok_or(FormatError::Empty)?;
-    if (1..=legacy::command::LAST_SET).contains(&first) {
+    if (1..=legacy::command::LAST_COMMAND_SET).contains(&first) {
         return Ok(legacy::command::decode(first, rest)?);
     }
     let version = supported_version(first)?;
@@ -115,13 +116,13 @@ pub fn encode_state(state: &State, mut out: impl Write) -> Result<(), FormatErro
     let is_legacy = state.version() < ClusterVersion::V0_4;
     let Some((format, layout)) = is_legacy.then(|| legacy::state::downgrade(state)).flatten()
     else {
-        return encode_by_name(state, &mut out);
+        return encode_state_as_json(state, &mut out);
     };
     Ok(out.write_all(&postcard::to_extend(&layout, vec![format])?)?)
 }
 
 /// Writes the version, one line of JSON with all tables except the tasks, and the blocks of tasks. An empty block is last.
-pub(crate) fn encode_by_name(state: &State, out: &mut dyn Write) -> Result<(), FormatError> {
+pub(crate) fn encode_state_as_json(state: &State, out: &mut dyn Write) -> Result<(), FormatError> {
     let mut bytes = vec![state.version().max(ClusterVersion::V0_4).0];
     serde_json::to_writer(&mut bytes, &state.tables)?;
     bytes.push(b'\n');

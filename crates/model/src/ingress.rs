@@ -59,7 +59,8 @@ pub enum IngressChange {
         host: String,
         message: Option<String>,
     },
-    /// Sets or removes the key of a deploy hook. Refused if the service's current digest is not `before`.
+    /// Sets or removes the key of a deploy hook (a URL that triggers a deployment). Refused if the service's current
+    /// key digest is not `before`.
     Hook {
         service: ServiceId,
         before: Option<String>,

@@ -4,9 +4,12 @@
 //! feature stored its new data in a different way: in nested tables, the tag of the stop signal, hidden node labels, or
 //! the text of a message. This module converts between the old layouts and the flat types of the rest of the crate.
 //!
-//! The readers stay forever. The writers serve managers of 0.3.0 during a rolling upgrade, and the snapshots of older
-//! clients. The module is frozen, and the golden files in `crates/raft/tests/golden` check every byte. A new feature does
-//! not change it: a new field of a struct that 0.3.0 stored by position only needs the attribute of [`added`].
+//! The readers stay forever. The writers are needed for managers of 0.3.0 during a rolling upgrade, and for the
+//! snapshots that older clients download.
+//!
+//! The module is frozen, and the golden files in `crates/raft/tests/golden` check every byte. To add a field to a
+//! struct that 0.3.0 stored with postcard, give the field the serde attribute shown in [`added`]; this module needs no
+//! change.
 
 pub mod added;
 pub(crate) mod command;

@@ -24,8 +24,9 @@ pub struct LogTarget {
     /// The log index at which the target was created.
     pub id: u64,
     pub created_at_ms: u64,
-    /// Whether the URL's host was the name of a service when the target was created. This never changes, so that a DNS
-    /// server cannot later answer for that name instead of the service.
+    /// Whether the URL's host was the name of a service when the target was created. The value never changes.
+    /// Otherwise, once the service is removed, the name would be resolved through DNS, and the logs could go to another
+    /// host.
     pub is_service: bool,
     pub spec: LogTargetSpec,
 }
@@ -82,21 +83,21 @@ impl LogTarget {
         LogTargetAddress::parse(self.spec.url.expose()).ok()
     }
 
-    /// Returns the names of the services that receive this target's traffic. Forwarding their own logs would cause an
-    /// endless loop, because they may log the lines that they receive.
+    /// Returns the names of the services that receive this target's log lines. A receiver may log the lines that it
+    /// receives, so forwarding a receiver's own logs could cause an endless loop.
     pub fn receiver_services(&self, state: &State) -> Vec<String> {
         let Some(LogTargetAddress { host, port, .. }) = self.address() else { return Vec::new() };
         if self.is_service {
             return vec![host];
         }
-        let is_node = host == "localhost"
+        let host_is_node = host == "localhost"
             || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
             || state.nodes().any(|node| node.description.address == host || node.name == host);
         let is_receiver = |service: &&Service| {
             let is_routed = service.routes().iter().any(|route| route.host == host);
             let mut ports = tcp_ports(service);
             is_routed && matches!(port, 80 | 443)
-                || is_node && ports.any(|port_spec| port_spec.published == port)
+                || host_is_node && ports.any(|port_spec| port_spec.published == port)
         };
         state.services().filter(is_receiver).map(|service| service.spec.name.clone()).collect()
     }

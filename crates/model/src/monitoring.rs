@@ -24,8 +24,9 @@ pub struct MonitoringSettings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MonitoringChange {
-    /// Starts the event history and changes nothing else. Managers of older releases record no events, so the history
-    /// starts with the first `MonitoringChange`, which the log accepts only once all managers support it.
+    /// Starts the event history and changes nothing else. Managers of older releases record no events, so recording
+    /// must not start before all managers are upgraded. The log accepts a `MonitoringChange` only from then on, so the
+    /// first `MonitoringChange` starts the history.
     BeginEvents,
     LogTarget(LogTargetChange),
     Scraping(ScrapingChange),

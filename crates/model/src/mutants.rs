@@ -1,8 +1,8 @@
 //! Deliberately injected bugs, which prove that the simulation would detect them.
 //!
-//! Each mutant is placed where the real mistake would be made. In a build with debug assertions, a thread can enable
-//! one mutant for itself, which only the simulation does. In a release build, [`is`] always returns `false`, so the
-//! compiler removes all mutants.
+//! Each injected bug is called a *mutant*, and is placed where the real mistake would be made. In a build with debug
+//! assertions, a thread can enable one mutant for itself, which only the simulation does. In a release build, [`is`]
+//! always returns `false`, so the compiler removes all mutants.
 //!
 //! In the mutants of volumes, a *part* is one node-local instance of a volume, its *home* is the node that has it, and
 //! its *second copy* is its replica. An *epoch* numbers one copy of a part, and a *takeover* is a failover.
@@ -109,7 +109,7 @@ mod switch {
         PRESENT.get() == Some(mutant)
     }
 
-    /// Returns a different number on each call.
+    /// Returns a different number on each call, with which a mutant makes `apply` nondeterministic.
     pub fn clock_skew() -> u64 {
         CLOCK_SKEW.set(CLOCK_SKEW.get() + 1);
         CLOCK_SKEW.get()

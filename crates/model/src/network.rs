@@ -1,9 +1,11 @@
 //! The networks that tasks share, and their IP address management.
 //!
-//! A network has address *ranges*, which are divided into *blocks*. A block is owned either by one node or by all
-//! services together. `apply` allocates a task's address when it assigns the task to a node, so the task can start
-//! without a further request to a manager. A node owns twice as many addresses as it uses, and an address is reused
-//! only after all others of its block, because remote clients may still have it cached.
+//! A network has address *ranges*, which are divided into *blocks*. A block holds either the task addresses of one
+//! node, or the virtual IPs of services. `apply` allocates a task's address when it assigns the task to a node, so the
+//! task can start without a further request to a manager.
+//!
+//! Remote clients may still have a released address cached, so reuse is delayed: a node owns twice as many addresses as
+//! it uses, and the addresses of a block are allocated round-robin.
 
 mod allocation;
 mod block;
@@ -77,8 +79,8 @@ pub struct Network {
     pub id: NetworkId,
     pub created_at_ms: u64,
     pub spec: NetworkSpec,
-    /// The effective encryption setting, which never changes once it is set. If the spec leaves it open, it is `None`
-    /// until there is a node to base the decision on.
+    /// The effective encryption setting, which never changes once it is set. If the spec does not set it, the default
+    /// depends on the nodes' support for kernel encryption, so it is `None` until there is a node.
     encrypted: Option<bool>,
     ranges: Vec<AddressRange>,
     /// The allocation cursor in the last range: the number of addresses that were put into blocks or skipped.
@@ -145,9 +147,14 @@ impl NetworkTable {
     }
 
     /// Sets the encryption of each network that matches `is_due` and has no effective setting yet.
-    pub fn resolve_encryption(&mut self, encrypted: bool, is_due: impl Fn(&Network) -> bool) {
+    pub fn resolve_encryption(
+        &mut self,
+        encrypted: bool,
+        should_resolve: impl Fn(&Network) -> bool,
+    ) {
         for id in self.ids() {
-            if let Some(network) = self.table.get_mut(&id).filter(|network| is_due(network)) {
+            if let Some(network) = self.table.get_mut(&id).filter(|network| should_resolve(network))
+            {
                 network.encrypted.get_or_insert(encrypted);
             }
         }
@@ -195,7 +202,7 @@ impl NetworkTable {
 
     /// If the network has no free address for `owner`, reassigns an idle block from a node that `can_donate` accepts.
     /// Returns `false` if `owner` already has a free address, or if no such block exists.
-    pub fn move_block(
+    pub fn reassign_idle_block(
         &mut self,
         name: &str,
         owner: BlockOwner,

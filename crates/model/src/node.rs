@@ -53,7 +53,8 @@ impl Node {
         self.supports(ClusterVersion::CURRENT) || self.supports(spec.min_worker_version())
     }
 
-    /// Whether the worker has a router, so that the node's tasks can share networks with tasks on other nodes.
+    /// Whether the worker has a router, the component that forwards packets between tasks on different nodes. Only a
+    /// worker with a router reports an MTU.
     pub fn has_router(&self) -> bool {
         self.description.worker.mtu.is_some()
     }
@@ -142,13 +143,14 @@ pub struct WorkerCapabilities {
     pub metrics_port: Option<u16>,
     /// `None` if the worker cannot join encrypted networks.
     pub encryption: Option<NodeEncryption>,
-    /// The worker cannot create or mount btrfs. Workers before 0.4.0 do not report this. `apply` must not depend on it,
-    /// because managers of 0.3.0 ignore it.
+    /// The worker cannot create or mount btrfs. Workers before 0.4.0 do not report this. `apply` must not depend on
+    /// this field, because managers of 0.3.0 ignore it and would compute a different state.
     pub lacks_btrfs: bool,
 }
 
 impl WorkerCapabilities {
-    /// Returns the port on which the worker serves metrics once the cluster has a token for them.
+    /// Returns the port on which the worker serves metrics, if any. Metrics are served only once the cluster has a
+    /// scrape token.
     pub fn effective_metrics_port(&self) -> Option<u16> {
         let port = self.metrics_port.unwrap_or(WORKER_PORT);
         (port != 0 && self.version >= ClusterVersion::V0_3).then_some(port)

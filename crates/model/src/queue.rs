@@ -53,16 +53,17 @@ pub struct ServiceDependency {
     pub condition: DependencyCondition,
     /// If `false`, the change is also applied when the other service fails.
     pub is_required: bool,
-    /// The log index of the other service's write, or of its queued change, that this dependency refers to. Earlier
-    /// failures are ignored. `apply` replaces 0 with the current value.
+    /// The log index at which the other service was written, or its change was queued. Failures of that service before
+    /// this index are ignored. If a command passes 0, `apply` stores the index of that service's waiting change, or
+    /// else the command's own index.
     pub since: u64,
 }
 
 /// The condition of a dependency. All variants except `Written` come from Compose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DependencyCondition {
-    /// The other service has no queued change. This is used to take over one of its ports, or to share a volume with
-    /// it.
+    /// The other service's own change has been applied and is no longer queued. A service waits for this in order to
+    /// take over a port of the other service, or to share a volume with it.
     Written,
     /// The container of each slot has started, regardless of its later state.
     Started,

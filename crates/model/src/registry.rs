@@ -11,7 +11,7 @@ pub const LOGINS_MAX: usize = 1024;
 const SCOPE_BYTES_MAX: usize = 512;
 const SECRET_BYTES_MAX: usize = 64 * 1024;
 
-/// The stored credentials for one registry scope.
+/// The stored credentials for one scope: a registry host with an optional repository path, such as `ghcr.io/team`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StoredLogin {
@@ -92,9 +92,9 @@ pub fn repository(image: &str) -> String {
     }
 }
 
-/// Returns the login for a repository such as `ghcr.io/team/app`. The longest scope wins that equals the repository or
-/// is a parent path of it.
-pub fn for_repository<'a, T>(
+/// Returns the login for a repository such as `ghcr.io/team/app`. A scope matches if it equals the repository or is a
+/// parent path of it. The longest matching scope wins.
+pub fn login_for_repository<'a, T>(
     logins: impl Iterator<Item = (&'a str, T)>,
     repository: &str,
 ) -> Option<(&'a str, T)> {
@@ -113,7 +113,7 @@ mod tests {
     fn longest_scope_wins() {
         let logins = ["ghcr.io", "ghcr.io/team", "ghcr.io/tea", "docker.io"];
         let scope_for = |repository| {
-            for_repository(logins.iter().map(|scope| (*scope, ())), repository)
+            login_for_repository(logins.iter().map(|scope| (*scope, ())), repository)
                 .map(|(scope, ())| scope)
         };
         assert_eq!(scope_for("ghcr.io/team/app"), Some("ghcr.io/team"));

@@ -1,4 +1,5 @@
-//! Rollout gates: a new task must work as well as the tasks that it replaces.
+//! Rollout gates. A *gate* is a set of extra readiness requirements for a new task: the health check must pass and the
+//! ports must be open, as far as that was true of the tasks that it replaces.
 //!
 //! Outside rollouts, workers are lenient. A task counts as ready after a timeout even if it listens on no port, and with
 //! `keep_unhealthy` even if its health check fails, because many images have unused ports and broken checks. Once the
@@ -33,8 +34,9 @@ pub struct RolloutGate {
     pub published_ports: Vec<u16>,
     /// The task fails if it has not passed this long after its start.
     pub timeout_ms: Option<u64>,
-    /// The task fails earlier if it uses almost no CPU for this long, because it is then no longer starting. This does
-    /// not apply while it lacks a required port and listens on no other, because it may be waiting for a migration.
+    /// The task fails earlier if it uses almost no CPU for this long, because an idle task is assumed to have finished
+    /// starting. This timeout does not apply to a task that must listen on a port and has no open port at all, because
+    /// such a task may be waiting for a migration.
     pub idle_timeout_ms: Option<u64>,
     /// A crash within this time after the task became ready counts against the rollout.
     pub monitor_ms: u64,
@@ -51,29 +53,30 @@ impl RolloutGate {
             return None;
         }
         let is_old = |old: &&Task| {
-            let is_replaced = old.revision == rollout.from || task.extras.beside == Some(old.id);
+            let is_replaced =
+                old.revision == rollout.from || task.extras.overlaps_with == Some(old.id);
             is_replaced && old.revision != rollout.to && is_comparable(state, old)
         };
         let sample = state.tasks_of_service(service.id).take(SAMPLE_SIZE);
         let old: Vec<&Task> =
             state.tasks_of_slot(service.id, task.slot).chain(sample).filter(is_old).collect();
-        // Among the stopped tasks, only the latest counts. Earlier tasks do not cover ports that were added later. If
-        // their worker stopped them before its own upgrade, they have no conditions at all.
-        let checked = old.iter().filter(|old| old.was_healthy() || old.is_unhealthy());
+        // Among the stopped tasks, only the latest is used as evidence. Earlier tasks have no information on ports that
+        // were added later. They may also have no conditions at all, if they stopped before their worker was upgraded.
+        let with_health_result = old.iter().filter(|old| old.was_healthy() || old.is_unhealthy());
         // A running task that listens is preferred, because other old tasks may still be starting after a failed
         // update.
         let listens = |old: &Task| old.is_up() && old.open_ports() == OpenPorts::All;
-        let is_reported = |old: &Task| old.status.state != ObservedState::Lost;
-        let (crashed, checked): (Vec<&&Task>, _) =
-            checked.partition(|old| old.failed_while_ready());
-        let latest = checked
+        let is_not_lost = |old: &Task| old.status.state != ObservedState::Lost;
+        let (crashed, with_health_result): (Vec<&&Task>, _) =
+            with_health_result.partition(|old| old.failed_while_ready());
+        let baseline = with_health_result
             .into_iter()
-            .max_by_key(|old| (listens(old), old.is_up(), is_reported(old), old.version));
+            .max_by_key(|old| (listens(old), old.is_up(), is_not_lost(old), old.version));
         // A task that listens nowhere may be restarting, so its crashed predecessor is the better evidence.
         let crashed = crashed.into_iter().max_by_key(|old| old.version);
-        let latest = latest.filter(|old| !old.open_ports().is_empty()).or(crashed).or(latest);
-        let mut current = old.iter().filter(|old| old.is_up()).chain(latest);
-        let open = latest.map_or(OpenPorts::Only(Vec::new()), |old| old.open_ports());
+        let baseline = baseline.filter(|old| !old.open_ports().is_empty()).or(crashed).or(baseline);
+        let mut evidence_tasks = old.iter().filter(|old| old.is_up()).chain(baseline);
+        let open = baseline.map_or(OpenPorts::Only(Vec::new()), |old| old.open_ports());
         let was_open = |port: &u16| open.contains(*port);
         let old_host_ports =
             service.task_spec(rollout.from).map_or(&[][..], |spec| &spec.host_ports);
@@ -100,7 +103,7 @@ impl RolloutGate {
         Some(Self {
             // A rollback must be able to return to a revision whose check never worked.
             requires_health: rollout.kind == RolloutKind::Update
-                && current.any(|old| old.was_healthy()),
+                && evidence_tasks.any(|old| old.was_healthy()),
             routed_ports: routed.into_iter().filter(was_open).collect(),
             published_ports: published.map(|(_, port)| port).filter(was_open).collect(),
             timeout_ms: policy.progress_deadline_ms,

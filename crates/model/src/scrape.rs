@@ -1,7 +1,7 @@
 //! Access control for the metrics of nodes, and the ports on which managers serve metrics.
 //!
-//! Prometheus is given its credential files once and never renews them. It therefore trusts a dedicated CA, which signs
-//! only the cluster's successive CAs.
+//! Prometheus is given its credential files once and never renews them, so it cannot follow a rotation of the cluster's
+//! CA. It therefore trusts a dedicated metrics CA, which signs only the cluster's successive CAs.
 
 use std::collections::BTreeMap;
 

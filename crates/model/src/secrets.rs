@@ -27,7 +27,7 @@ pub enum FileKind {
 
 impl FileKind {
     /// Whether the content has a valid size for this kind of file.
-    pub fn accepts(self, content: &[u8]) -> bool {
+    pub fn is_valid_size(self, content: &[u8]) -> bool {
         !content.is_empty() && content.len() <= self.bytes_max()
     }
 
@@ -134,14 +134,15 @@ pub struct FileReference {
     pub gid: u32,
     pub mode: u32,
     /// The container gets a private, writable copy. If the target is inside a volume or tmpfs, the copy is stored
-    /// there. A copy in a volume persists, and a later version replaces it only if it has not been modified.
+    /// there. A copy in a volume outlives the task, and is replaced by a later version only if the copy has not been
+    /// modified.
     #[serde(default, skip_serializing_if = "is_default")]
     pub writable: bool,
 }
 
 impl FileReference {
     /// Returns the key under which a worker stores the content.
-    pub fn key(&self) -> (u64, u32) {
+    pub fn content_key(&self) -> (u64, u32) {
         (self.file, self.version)
     }
 }

@@ -1,8 +1,11 @@
 //! Cluster-wide security settings: certificate validity, revoked nodes, CA rotation and the unlock key.
 //!
 //! A CA rotation is stored in the state. A user starts it, each node confirms each phase, and the leader's planner
-//! advances it. The new CA signs certificates from the start. All nodes trust it immediately, because the old CA has
-//! cross-signed it. The old CA can be retired only once every node has a certificate from the new CA, which takes time.
+//! advances it.
+//!
+//! The new CA signs certificates from the start of the rotation. All nodes accept these certificates immediately,
+//! because the old CA has cross-signed the new CA. The old CA can be retired only once every node has a certificate
+//! from the new CA.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +31,7 @@ pub struct SecuritySettings {
     pub cert_validity_s: u64,
     /// The key with which managers lock their data directories. Written by users.
     pub unlock_key: Option<Secret>,
-    /// The log index of the last request to rotate the data keys. Written by users.
+    /// The log index of the last user request to rotate the data keys, with which managers encrypt their stored data.
     pub data_keys: u64,
     pub rotation: Option<CaRotation>,
     /// The time at which the last CA rotation completed, or 0 if there has been none.

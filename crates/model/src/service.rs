@@ -122,7 +122,7 @@ impl Service {
     }
 
     /// Whether a task of this revision on this node must be replaced by a task of the current revision: either its spec
-    /// differs, or the new placement excludes the node. For changes of the node itself, see [`Service::may_stay`].
+    /// differs, or the new placement excludes the node. For changes of the node itself, see [`Service::task_may_stay_on`].
     pub fn is_outdated(&self, revision: u32, node: Option<&Node>) -> bool {
         if revision == self.revision {
             return false;
@@ -135,7 +135,7 @@ impl Service {
     }
 
     /// Whether the node still meets the constraints under which a task of this revision was placed there.
-    pub fn may_stay(&self, revision: u32, node: &Node) -> bool {
+    pub fn task_may_stay_on(&self, revision: u32, node: &Node) -> bool {
         let admits = |spec: Option<&Arc<TaskSpec>>| {
             spec.is_none_or(|spec| spec.placement.allows_existing_task(node))
         };
@@ -152,7 +152,7 @@ impl Service {
 
     /// Returns the number of slots that run the new revision alongside the old revision until it is promoted, or 0 if
     /// there are no canaries.
-    pub fn canaries(&self) -> u32 {
+    pub fn canary_count(&self) -> u32 {
         let awaits_promotion = self.rollout.as_ref().is_some_and(|rollout| {
             rollout.kind == RolloutKind::Update && !rollout.promoted && !rollout.state.is_over()
         });
@@ -165,8 +165,10 @@ impl Service {
         self.task_spec(if self.is_current(revision) { self.revision } else { revision })
     }
 
-    /// Returns the disconnect policy for a node that went down at `down_index`. Users can switch to replacing its tasks
-    /// or to waiting longer at any time, but a stop timeout that the worker never received cannot be relied on.
+    /// Returns the disconnect policy for a node that went down at log index `down_index`. If the policy was changed
+    /// after that, the worker knows only the previous policy. A change to `Replace`, to `Wait` or to a longer timeout
+    /// still applies. A new or shorter `StopAfter` timeout does not, because the worker would not stop its tasks in
+    /// time.
     pub fn disconnect_policy_at(&self, down_index: u64) -> DisconnectPolicy {
         let current = self.spec.disconnect;
         let Some((before, _)) = self.disconnect_before.filter(|(_, at)| *at > down_index) else {

@@ -23,16 +23,18 @@ pub use placement::{Affinity, AffinityTarget, Placement, PlacementStrategy};
 pub use ports::{NodePort, PortSpec, SourceMode, TransportProtocol};
 pub use rollout::{CountOrPercent, FailureAction, UpdateOrder, UpdatePolicy};
 
-/// A container with this label waits until a user attaches and runs its command on that user's streams, and exits with
-/// the command. This is a label so that managers of every release preserve it.
+/// A container with this label waits until a user attaches. It then runs its command with that user's stdin, stdout and
+/// stderr, and exits when the command exits. This is a label instead of a field, so that managers of every release
+/// preserve it.
 pub const ATTACHED_LABEL: &str = "cluster.attended";
 
 /// A container with this label keeps its stdin open without receiving input, like Docker's `stdin_open`. Older workers
 /// ignore the label.
 pub const OPEN_STDIN_LABEL: &str = "cluster.open-stdin";
 
-/// This label grants a service more than discovery through its Docker socket: `view` or `manage`. It is a label so that
-/// a grant replaces no task, and a rollback cannot restore a revoked grant.
+/// This label widens the access that a service has through its Docker socket, from discovery to `view` or `manage`.
+/// Service labels are outside the task spec and its revisions, so changing the access replaces no task, and a rollback
+/// cannot restore revoked access.
 pub const DOCKER_API_LABEL: &str = "cluster.docker-api";
 /// The values of [`DOCKER_API_LABEL`], from the least to the most privileged.
 pub const DOCKER_API_SCOPES: [&str; 3] = ["discover", "view", "manage"];

@@ -90,7 +90,8 @@ pub(crate) struct Tables {
     pub nodes: OrdMap<NodeId, Arc<Node>>,
     #[serde(with = "rows")]
     pub services: OrdMap<ServiceId, Arc<Service>>,
-    /// Tasks are stored by position, after the other tables.
+    /// Serde skips this table, because snapshots store the tasks separately, in a compact layout after the other
+    /// tables.
     #[serde(skip)]
     pub tasks: PagedTable<Task>,
     /// Changes that wait for their dependencies, by the name of the service.
@@ -168,7 +169,7 @@ impl From<Tables> for State {
         let stored = state.tables.clone();
         for service in stored.services.values() {
             state.index_service(service);
-            state.index_routed(service.id, service.routed.as_ref());
+            state.update_routing_index(service.id, service.routed.as_ref());
         }
         state.index_all_tasks();
         // Nodes are indexed after tasks, because `by_load` depends on their usage.
@@ -176,16 +177,16 @@ impl From<Tables> for State {
             state.index_node(node);
         }
         state.index_volumes();
-        state.index_files();
-        state.derive_roles();
+        state.index_all_files();
+        state.update_manager_colocation();
         state
     }
 }
 
 /// Read access.
 impl State {
-    /// Returns the version in whose format the managers write. It never decreases, and an older manager cannot take
-    /// part.
+    /// Returns the version in whose format the managers write. The version never decreases, and a manager of an older
+    /// version cannot be a member of the cluster.
     pub fn version(&self) -> ClusterVersion {
         self.tables.version.max(ClusterVersion::V0_3)
     }
@@ -251,7 +252,7 @@ impl State {
         ids.filter_map(|id| self.service(id))
     }
 
-    pub fn is_down(&self, id: NodeId) -> bool {
+    pub fn is_node_down(&self, id: NodeId) -> bool {
         !self.down.is_empty() && self.down.contains(&id)
     }
 
@@ -274,7 +275,7 @@ impl State {
 
     /// Returns the jobs that a scheduled service has launched, including removed jobs whose tasks are still
     /// terminating.
-    pub fn children(&self, parent: ServiceId) -> impl Iterator<Item = &Service> {
+    pub fn launched_jobs(&self, parent: ServiceId) -> impl Iterator<Item = &Service> {
         let children = (parent, ServiceId(0))..=(parent, ServiceId(u64::MAX));
         self.children.range(children).filter_map(|(_, id)| self.service(*id))
     }
@@ -286,7 +287,7 @@ impl State {
             && service.is_outdated(task.revision, task.node.and_then(|node| self.node(node)))
     }
 
-    pub fn usage(&self, id: NodeId) -> ReservedUsage {
+    pub fn node_usage(&self, id: NodeId) -> ReservedUsage {
         self.usage.get(id).map(|entry| entry.usage).unwrap_or_default()
     }
 
@@ -298,7 +299,7 @@ impl State {
 /// Write access for `apply`. Each method keeps the tables and indexes consistent.
 impl State {
     pub(crate) fn put_node(&mut self, mut node: Node) {
-        node.is_beside_manager = self.has_manager_at(&node);
+        node.is_beside_manager = self.shares_host_with_manager(&node);
         if let Some(old) = self.tables.nodes.get(&node.id) {
             self.node_names.remove(&old.name);
         }
@@ -313,7 +314,7 @@ impl State {
         } else if !self.down.is_empty() {
             self.down.remove(&node.id);
         }
-        let load = (self.usage(node.id).tasks, node.id);
+        let load = (self.node_usage(node.id).tasks, node.id);
         if node_state_obstacle(node).is_none() {
             self.by_load.insert(load);
         } else {
@@ -326,14 +327,14 @@ impl State {
             self.node_names.remove(&old.name);
         }
         self.down.remove(&id);
-        self.by_load.remove((self.usage(id).tasks, id));
+        self.by_load.remove((self.node_usage(id).tasks, id));
         self.usage.remove(id);
     }
 
     pub(crate) fn put_service(&mut self, service: Arc<Service>) {
         self.unindex_service(service.id);
         self.index_service(&service);
-        self.index_routed(service.id, service.routed.as_ref());
+        self.update_routing_index(service.id, service.routed.as_ref());
         self.tables.services.insert(service.id, service);
     }
 
@@ -344,10 +345,10 @@ impl State {
             return;
         }
         let host_ports = service.spec.task.host_ports.iter();
-        self.host_ports.extend(host_ports.map(|port| (port.port(), service.id)));
+        self.host_ports.extend(host_ports.map(|port| (port.node_port(), service.id)));
         self.service_names.insert(service.spec.name.clone(), service.id);
         for port in &service.ports {
-            self.ports.insert(port.port(), service.id);
+            self.ports.insert(port.node_port(), service.id);
         }
         for (index, route) in service.routes().iter().enumerate() {
             self.route_owners.insert((route.host.clone(), route.path.clone()), (service.id, index));
@@ -356,7 +357,7 @@ impl State {
 
     pub(crate) fn remove_service(&mut self, id: ServiceId) {
         self.unindex_service(id);
-        self.index_routed(id, None);
+        self.update_routing_index(id, None);
         self.tables.services.remove(&id);
     }
 
@@ -370,11 +371,11 @@ impl State {
             return;
         }
         for port in &old.spec.task.host_ports {
-            self.host_ports.remove(&(port.port(), id));
+            self.host_ports.remove(&(port.node_port(), id));
         }
         self.service_names.remove(&old.spec.name);
         for port in &old.ports {
-            self.ports.remove(&port.port());
+            self.ports.remove(&port.node_port());
         }
         for route in old.routes() {
             self.route_owners.remove(&(route.host.clone(), route.path.clone()));

@@ -35,7 +35,7 @@ pub struct Task {
     pub restarts: u32,
     /// The log index at which the task was removed from load balancing, or 0 if it never served. Its stop signal is
     /// delayed until every worker has acknowledged the endpoints of at least this index.
-    pub withdrawn: u64,
+    pub withdrawn_index: u64,
     /// Written from worker reports, by the scheduler to explain a pending task, and when the task is marked lost.
     pub status: TaskStatus,
     pub extras: Sparse<TaskExtras>,
@@ -47,21 +47,21 @@ pub struct TaskExtras {
     /// A prepared replacement task waits in `DesiredState::Ready` until this cluster time.
     pub not_before_ms: u64,
     /// For global services, the only node on which the task may run.
-    pub target: Option<NodeId>,
+    pub pinned_node: Option<NodeId>,
     /// The older task of the slot that may keep running while this task starts (start-first updates and canaries).
-    pub beside: Option<TaskId>,
+    pub overlaps_with: Option<TaskId>,
     /// The named generic resources that the task holds on its node, by kind. They are assigned together with the node.
     pub generic: Vec<(String, Vec<String>)>,
 }
 
 impl SparseValue for TaskExtras {
     const ABSENT: &Self =
-        &Self { not_before_ms: 0, target: None, beside: None, generic: Vec::new() };
+        &Self { not_before_ms: 0, pinned_node: None, overlaps_with: None, generic: Vec::new() };
 }
 
 impl Task {
-    /// Returns a key that sorts the tasks of a slot from old to new. The clocks of different leaders may disagree, so the log
-    /// index of the last change breaks ties.
+    /// Returns a key that sorts the tasks of a slot from old to new: the creation time, and then the log index of the
+    /// last change. The time alone is not enough, because the clocks of different leaders may disagree.
     pub fn creation_order(&self) -> (u64, u64, u64) {
         (self.created_at_ms, self.version, self.id.0)
     }
@@ -71,8 +71,8 @@ impl Task {
         self.node.is_some() && !self.status.state.is_terminal()
     }
 
-    /// Whether the desired state is `Ready` or `Running`. The task may already have ended without having been
-    /// reconciled.
+    /// Whether the desired state is `Ready` or `Running`. This is also true of a task that has ended, until the planner
+    /// changes its desired state.
     pub fn should_run(&self) -> bool {
         matches!(self.desired, DesiredState::Ready | DesiredState::Running)
     }
@@ -84,7 +84,7 @@ impl Task {
 
     /// Whether one task was started alongside the other, so that both may run at the same time.
     pub fn may_overlap(&self, other: &Task) -> bool {
-        self.extras.beside == Some(other.id) || other.extras.beside == Some(self.id)
+        self.extras.overlaps_with == Some(other.id) || other.extras.overlaps_with == Some(self.id)
     }
 
     /// Whether the task may receive new connections.
@@ -204,7 +204,7 @@ pub struct TaskStatus {
     /// Whether the task's readiness probe, if it has one, allows connections.
     pub ready: bool,
     /// The sequence number of the report that set `ready`. Only reports with a higher number can change it.
-    pub readiness: u64,
+    pub readiness_seq: u64,
     pub details: Sparse<StatusDetails>,
 }
 
@@ -241,7 +241,7 @@ impl TaskStatus {
             oom: false,
             started_at_ms: 0,
             ready: false,
-            readiness: 0,
+            readiness_seq: 0,
             details: Sparse::default(),
         }
     }

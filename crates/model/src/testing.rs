@@ -35,7 +35,7 @@ pub fn queue_service(state: &mut State, spec: ServiceSpec) {
 /// Encodes a state in the newest format and decodes it again.
 pub fn round_trip(state: &State) -> State {
     let mut bytes = Vec::new();
-    crate::format::encode_by_name(state, &mut bytes).expect("the state can be encoded");
+    crate::format::encode_state_as_json(state, &mut bytes).expect("the state can be encoded");
     crate::format::decode_state(&mut bytes.as_slice()).expect("the state can be decoded")
 }
 
@@ -47,7 +47,7 @@ pub fn with_conditions(report: StatusReport) -> StatusReport {
 }
 
 /// Returns the oldest release that can read all of the state.
-pub fn oldest_reader(state: &State) -> ClusterVersion {
+pub fn min_reader_version(state: &State) -> ClusterVersion {
     match crate::legacy::state::downgrade(state) {
         Some((..=4, _)) => ClusterVersion::V0_2,
         Some(_) => ClusterVersion::V0_3,

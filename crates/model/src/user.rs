@@ -1,9 +1,10 @@
 //! Users: the people and programs that administer the cluster, each with their own certificate.
 //!
-//! A user's certificates contain the user's name and id. They are valid only while both are in the state, so revoking a
-//! user invalidates the certificates immediately, regardless of their expiry. There is also one shared admin
-//! certificate that belongs to no user. The managers store it in their data directories as [`SHARED_ADMIN_NAME`], and
-//! anyone with the file can use it.
+//! A user's certificates contain the user's name and id. A certificate is valid only while the state has a user with
+//! that name and id, so revoking a user invalidates the certificates immediately, regardless of their expiry.
+//!
+//! There is also one shared admin certificate that belongs to no user. The managers store it in their data directories
+//! as [`SHARED_ADMIN_NAME`], and anyone with the file can use it.
 
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +49,8 @@ pub enum UserChange {
     },
     /// Records a new certificate of the user. It is rejected if the user has been revoked in the meantime.
     Renew { name: String, id: NodeId, not_after: u64 },
-    /// Invalidates all certificates of the user. A duplicate command finds no such user.
+    /// Invalidates all certificates of the user by deleting the user. If the command is applied again, the user is not
+    /// found.
     Revoke { name: String },
     /// Replaces the shared admin certificate. From now on, a certificate without a user name is valid only with this
     /// id.

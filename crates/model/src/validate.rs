@@ -77,8 +77,9 @@ fn excerpt(text: &str) -> String {
     short
 }
 
-/// Formats a duration in the largest unit that divides it. `apply` stores validation errors in the history of a service, so
-/// this must keep the form of 0.3.0 instead of using `cluster_input::duration`.
+/// Formats a duration in the largest unit that divides it. `apply` stores validation errors in the history of a
+/// service, and managers of all releases must store the same text. This therefore keeps the format of 0.3.0 instead of
+/// using `cluster_input::duration`.
 fn format_duration(ms: u64) -> String {
     let units = [("d", DAY_MS), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
     let largest = units.iter().find(|(_, unit)| ms != 0 && ms.is_multiple_of(*unit));
@@ -119,14 +120,14 @@ pub fn service(spec: &ServiceSpec) -> Result<(), ValidationError> {
     task(&spec.task)?;
     job::mode(spec)?;
     job::policy(spec)?;
-    ports::service(spec)?;
+    ports::check_ports(spec)?;
     rollout::policies(spec)?;
     disconnect(spec.disconnect)?;
     if spec.priority > PRIORITY_MAX {
         let problem = format!("{} is not 0 to {PRIORITY_MAX}; the default is 50", spec.priority);
         return invalid("priority", problem);
     }
-    rollout::amount("max_unavailable", spec.max_unavailable)
+    rollout::check_count_or_percent("max_unavailable", spec.max_unavailable)
 }
 
 fn task(spec: &TaskSpec) -> Result<(), ValidationError> {

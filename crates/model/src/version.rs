@@ -7,9 +7,15 @@ use serde::{Deserialize, Serialize};
 /// The feature level of a program, or the level that is needed to read a request or stored value. Each release raises it
 /// by one.
 ///
-/// Releases up to 0.3.0 had separate counters. For 0.1.0, 0.2.0 and 0.3.0, managers report 1, 4 and 11 to each other
-/// and 0, 3 and 9 to clients, and workers report 0, 3 and 7. The constants lie between these numbers, so compare
-/// versions by order, never for equality.
+/// Releases up to 0.3.0 used a separate counter for each kind of peer:
+///
+/// | Release | manager to manager | manager to client | worker |
+/// | --- | --- | --- | --- |
+/// | 0.1.0 | 1 | 0 | 0 |
+/// | 0.2.0 | 4 | 3 | 3 |
+/// | 0.3.0 | 11 | 9 | 7 |
+///
+/// Each constant is a lower bound for all counters of its release, so compare versions by order, never for equality.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClusterVersion(pub u8);
 

@@ -125,8 +125,10 @@ pub struct Part {
     #[serde(default, skip_serializing_if = "is_default")]
     pub second: Option<SecondCopy>,
     /// The copy that will replace `second` on another node. Until the replacement is current, `second` is kept current
-    /// too. The replacement cannot take over before it is promoted to `second`. It can do so immediately afterwards,
-    /// because while both copies exist, the home's lease needs responses from both of their nodes.
+    /// too.
+    ///
+    /// The replacement cannot take over before it is promoted to `second`. It can take over immediately afterwards,
+    /// because while both copies exist, the home renews its lease only if the nodes of both copies respond.
     #[serde(default, skip_serializing_if = "is_default")]
     pub replacement: Option<SecondCopy>,
     /// The snapshots as the home reports them, oldest first.
@@ -150,8 +152,9 @@ pub struct Part {
     /// existing node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lost: bool,
-    /// The service together with which the part was rolled back. Only tasks of the service's current revision get the
-    /// part, until such a task has it attached and no task of another revision is waiting for it.
+    /// The service whose rollback also reverted this part's data. While this is set, only tasks of the service's
+    /// current revision get the part. It is cleared once such a task has the part attached and no task of another
+    /// revision is waiting for it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rolled_back: Option<ServiceId>,
     /// A previous backup target of the cluster that has backups of this part. It is empty if none is known.
@@ -188,7 +191,7 @@ impl VolumeSpec {
 }
 
 impl Volume {
-    pub fn copy(&self, name: &str, part: PartName, epoch: u64) -> PartCopy {
+    pub fn part_copy(&self, name: &str, part: PartName, epoch: u64) -> PartCopy {
         PartCopy { volume_id: self.id, part, epoch, volume: name.to_owned() }
     }
 

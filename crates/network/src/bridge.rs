@@ -70,7 +70,7 @@ struct BridgeInner {
     config: BridgeConfig,
     netlink: Netlink,
     bridge: Link,
-    maintenance: FirewallReconciler,
+    firewall: FirewallReconciler,
     /// Notices about route conflicts, which are checked only at start-up.
     route_notices: Vec<NetworkNotice>,
     notices: watch::Sender<Vec<NetworkNotice>>,
@@ -137,7 +137,7 @@ impl Bridge {
             config,
             netlink,
             bridge,
-            maintenance,
+            firewall: maintenance,
             route_notices,
             notices: watch::Sender::default(),
         };
@@ -154,7 +154,7 @@ impl Bridge {
     /// Restores the firewall rules and forwarding settings whenever another program changes them. Never returns.
     pub async fn run_maintenance(&self) {
         loop {
-            self.0.maintenance.wait_until_due().await;
+            self.0.firewall.wait_until_due().await;
             self.reconcile().await;
         }
     }
@@ -162,7 +162,7 @@ impl Bridge {
     /// Runs one iteration of [`Bridge::run_maintenance`] immediately.
     pub async fn reconcile(&self) {
         let (inner, no_inbound_ports) = (&self.0, InboundPorts::default());
-        match inner.maintenance.reconcile(&inner.config, &no_inbound_ports, &inner.netlink).await {
+        match inner.firewall.reconcile(&inner.config, &no_inbound_ports, &inner.netlink).await {
             Ok(firewall_notices) => self.0.set_notices(firewall_notices),
             Err(error) => {
                 tracing::warn!(%error, "failed to reconcile the container network");
@@ -218,7 +218,7 @@ impl Bridge {
     }
 
     /// Returns the ports that the container listens on, or `None` if it has no network.
-    pub async fn listeners(&self, id: &str) -> io::Result<Option<ListeningPorts>> {
+    pub async fn listening_ports(&self, id: &str) -> io::Result<Option<ListeningPorts>> {
         let attachment = self.attachment(id);
         match attachment {
             Some(attachment) => ListeningPorts::from_netns(&attachment.netns).await,
@@ -286,7 +286,7 @@ impl BridgeInner {
         let ip = ip.ok_or(BridgeError::SubnetExhausted(self.config.subnet))?;
         let attachment = self.config.attachment(id, ip);
         if let Err(error) = self.create_network(id, &attachment).await {
-            if let Err(error) = self.remove(id).await {
+            if let Err(error) = self.remove_veth_and_netns(id).await {
                 tracing::warn!(id, %error, "failed to remove an incomplete container network");
             }
             lock(&self.state).ipam.free(ip);
@@ -304,7 +304,7 @@ impl BridgeInner {
     ) -> Result<(), BridgeError> {
         let step = |step| attach_error(id, step);
         // Remove the leftovers of an earlier, interrupted attempt.
-        self.remove(id).await?;
+        self.remove_veth_and_netns(id).await?;
         let OpenNetns { netns, netlink } = netns::create(&attachment.netns, CONTAINER_SYSCTLS)
             .await
             .map_err(step("creating its namespace"))?;
@@ -325,7 +325,7 @@ impl BridgeInner {
             .await
             .map_err(step("setting its address"))?;
         for index in [LOOPBACK_INDEX, device] {
-            let up = netlink.set_up(index).await;
+            let up = netlink.set_link_up(index).await;
             up.map_err(step("bringing its devices up"))?;
         }
         netlink
@@ -335,7 +335,7 @@ impl BridgeInner {
     }
 
     async fn detach(&self, id: &str) -> Result<(), BridgeError> {
-        self.remove(id).await?;
+        self.remove_veth_and_netns(id).await?;
         let mut state = lock(&self.state);
         if let Some(attachment) = state.attached.remove(id) {
             state.ipam.free(attachment.ip);
@@ -343,16 +343,16 @@ impl BridgeInner {
         Ok(())
     }
 
-    /// Removes the veth pair, then the namespace. If only the namespace were deleted, the veth name would stay in use
-    /// for a while.
-    async fn remove(&self, id: &str) -> Result<(), BridgeError> {
-        let veth = self.netlink.link(&self.config.host_device(id)).await;
+    /// Removes the veth pair, then the namespace. The kernel destroys a deleted namespace and its devices in the
+    /// background, so deleting only the namespace would leave the veth name in use for a while.
+    async fn remove_veth_and_netns(&self, id: &str) -> Result<(), BridgeError> {
+        let veth = self.netlink.link(&self.config.host_veth_name(id)).await;
         if let Some(veth) = veth.map_err(detach_error(id, "finding its veth pair"))? {
             let deleted = self.netlink.delete_link(veth.index).await;
             deleted.map_err(detach_error(id, "deleting its veth pair"))?;
         }
         let path = self.config.netns_dir.join(id);
-        tokio::task::spawn_blocking(move || netns::release(&path))
+        tokio::task::spawn_blocking(move || netns::unpin(&path))
             .await
             .map_err(|_| BridgeError::Interrupted(id.to_owned()))?
             .map_err(detach_error(id, "releasing its namespace"))
@@ -367,7 +367,7 @@ impl BridgeInner {
         };
         let links = self.netlink.links().await.map_err(step("reading devices"))?;
         let orphaned = links.iter().filter(|link| {
-            link.controller == Some(self.bridge.index)
+            link.bridge_index == Some(self.bridge.index)
                 && link.name.starts_with(&self.config.veth_prefix)
                 && !in_use.contains(&link.name)
         });

@@ -23,7 +23,8 @@ impl ContainerDialer {
         ContainerDialer { router: Some((bridge, router)) }
     }
 
-    /// Connects to an IPv4 address for a health probe, which also reaches an [isolated](crate::isolation) container.
+    /// Connects to an IPv4 address for a health probe. The packets carry a special TTL, with which they also reach an
+    /// [isolated](crate::isolation) container.
     pub async fn connect_probe(&self, address: SocketAddr) -> io::Result<TcpStream> {
         let socket = match self.router_for(address) {
             Some(router) => router.tcp_socket().await?,

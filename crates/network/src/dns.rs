@@ -40,8 +40,9 @@
 //! A name in one of the client's search domains is first looked up without that domain, because C libraries query
 //! `web.lan` when a program asks for `web`.
 //!
-//! The only task of a service resolves the service's names to itself, even before it is ready: health checks query
-//! these names before other clients may, and programs bind to the address of their own name.
+//! If a service has only one task, that task resolves the service's names to its own address, even before it is ready.
+//! Its health check may connect to these names while the virtual IP has no ready backend, and some programs bind to the
+//! address of their own name.
 
 mod connectivity_check;
 mod directory;
@@ -58,10 +59,10 @@ mod sample;
 mod tests;
 mod upstream;
 
-pub use connectivity_check::{ConnectOutcome, NameCheckResult, check_name};
+pub use connectivity_check::{ConnectOutcome, ConnectivityReport, check_connectivity};
 pub use directory::{
     DnsAttachment, DnsClient, DnsClientTask, DnsDirectory, DnsService, DnsTask, RemovedNames,
-    hostname,
+    task_hostname,
 };
-pub use files::{ResolvConf, hosts, resolv_conf};
+pub use files::{ResolvConf, hosts_file, resolv_conf};
 pub use resolver::DnsResolver;

@@ -4,8 +4,9 @@
 //! other containers. Loopback traffic, outbound connections, the container's peers and health probes are still allowed.
 //! The filter stays until [`remove`] is called or the namespace is deleted.
 //!
-//! This is not a security boundary. A probe is recognised by its TTL, as in RFC 5082: other local sockets use the
-//! default TTL, and the router decrements the TTL of the packets that it forwards.
+//! This is not a security boundary. A probe is recognised by its TTL of 255, as in RFC 5082. Other packets arrive with
+//! a lower TTL, because other local sockets use the default TTL and the router decrements the TTL of the packets that
+//! it forwards.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -53,8 +54,9 @@ async fn listening_ports(path: &Path) -> io::Result<BTreeSet<u16>> {
 async fn load(path: &Path, script: String) -> io::Result<()> {
     let loaded = netns::run_in_pinned(path, move || Ok(nft::load_blocking(&script))).await?;
     let Some(Err(error)) = loaded else { return Ok(()) };
-    // Nodes without working nftables run tasks too, and must be able to restore their data.
-    if is_unsupported(rules(&BTreeSet::new(), &BTreeSet::new())).await? {
+    // A task is isolated while its volume is restored. A node without working nftables must still be able to restore,
+    // so the failure is only logged there.
+    if is_nft_unusable(rules(&BTreeSet::new(), &BTreeSet::new())).await? {
         tracing::warn!(%error, "nftables is unusable, so clients can reach a task during its restore");
         return Ok(());
     }
@@ -62,7 +64,7 @@ async fn load(path: &Path, script: String) -> io::Result<()> {
 }
 
 /// Whether `nft` is missing, or refuses these rules even in an empty namespace, as it does without a kernel module.
-async fn is_unsupported(script: String) -> io::Result<bool> {
+async fn is_nft_unusable(script: String) -> io::Result<bool> {
     Ok(match netns::run_in_scratch(move || nft::load_blocking(&script)).await? {
         Ok(()) => false,
         Err(nft::NftError::Exec { source, .. }) => source.kind() == io::ErrorKind::NotFound,
@@ -129,9 +131,9 @@ mod tests {
     #[tokio::test]
     async fn filter_is_unsupported_only_if_scratch_namespace_rejects_it() {
         let filter = rules(&BTreeSet::new(), &BTreeSet::new());
-        assert!(!is_unsupported(filter).await.expect("a scratch namespace"));
+        assert!(!is_nft_unusable(filter).await.expect("a scratch namespace"));
         // The kernel returns ENOENT for a missing table, as it does for a missing module.
         let refused = format!("delete table {TABLE}\n");
-        assert!(is_unsupported(refused).await.expect("a scratch namespace"));
+        assert!(is_nft_unusable(refused).await.expect("a scratch namespace"));
     }
 }

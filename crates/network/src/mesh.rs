@@ -2,7 +2,7 @@
 //!
 //! The mesh runs entirely in user space and needs no privileges beyond binding the ports. It dials local containers
 //! directly, and remote containers through their worker's mesh port over mutual TLS. Its configuration arrives as
-//! complete snapshots ([`Mesh::apply`]), and local containers are registered with [`Mesh::set_local`]. Health,
+//! complete snapshots ([`Mesh::apply`]), and local containers are registered with [`Mesh::register_container`]. Health,
 //! placement and the order of removal are decided elsewhere.
 //!
 //! Ingress is the HTTP proxy that serves *routes*, which map host names to services. It selects tasks itself and
@@ -10,7 +10,7 @@
 //!
 //! Guarantees: once [`Mesh::apply`] has returned, no new connection from a client or another worker goes to a backend
 //! that is missing from the snapshot. Established connections continue until they close, their container is removed
-//! ([`Mesh::remove_local`]) or their node is lost.
+//! ([`Mesh::unregister_container`]) or their node is lost.
 
 mod client_info;
 mod config;
@@ -56,7 +56,7 @@ pub use ports::{ClientAddressMode, PortProtocol, ProtocolPort};
 pub use socket::{is_bound_to, listen};
 pub use task_stream::TaskStream;
 pub use tls::{BoxStream, HandshakeFuture, IdentityTls, MeshStream, MeshTls};
-pub use volume_data::connect_worker;
+pub use volume_data::connect_for_volume_data;
 
 use self::core::MeshCore;
 use self::listener::PortListener;
@@ -137,7 +137,7 @@ impl Mesh {
             if !table.replace(&snapshot) {
                 return table.version;
             }
-            (table.published_ports(), table.nodes())
+            (table.published_ports(), table.backend_per_node())
         };
         let closed: Vec<PortListener> = {
             let mut listeners = lock(&self.0.listeners);
@@ -154,7 +154,7 @@ impl Mesh {
             let mut listeners = lock(&self.0.listeners);
             listeners
                 .entry(port)
-                .or_insert_with(|| PortListener::start(core, port, PortDestination::Balanced));
+                .or_insert_with(|| PortListener::start(core, port, PortDestination::LoadBalanced));
         }
         {
             let mut guard = lock(&self.0.ingress);
@@ -169,8 +169,8 @@ impl Mesh {
     }
 
     /// Registers the local container of `task_id` and its address.
-    pub fn set_local(&self, task_id: &str, ip: Ipv4Addr) {
-        self.0.core.table().set_local(task_id, ip);
+    pub fn register_container(&self, task_id: &str, ip: Ipv4Addr) {
+        self.0.core.table().register_container(task_id, ip);
     }
 
     /// Sets the port that a route's port 0 resolves to for a [local container](Mesh::set_local).
@@ -179,8 +179,8 @@ impl Mesh {
     }
 
     /// Unregisters a local container and aborts its remaining connections.
-    pub fn remove_local(&self, task_id: &str) {
-        self.0.core.table().remove_local(task_id);
+    pub fn unregister_container(&self, task_id: &str) {
+        self.0.core.table().unregister_container(task_id);
     }
 
     /// Opens host ports that forward to the task's local container. If any port fails to open, none stays open, unless
@@ -201,7 +201,7 @@ impl Mesh {
         };
         let opened: Vec<PortListener> = ports.iter().map(open).collect();
         let failed = ports.iter().zip(&opened).find_map(|(port, listener)| {
-            let reason = listener.error().filter(|_| !keep_retrying)?;
+            let reason = listener.bind_error().filter(|_| !keep_retrying)?;
             Some(HostPortError { port: port.port(), reason })
         });
         if let Some(failed) = failed {
@@ -239,8 +239,8 @@ impl Mesh {
 
     /// Returns the number of connections that the task's local container closed without replying to the client's last
     /// bytes.
-    pub fn unanswered_count(&self, task_id: &str) -> usize {
-        self.0.core.table().unanswered_count(task_id)
+    pub fn unanswered_connections(&self, task_id: &str) -> usize {
+        self.0.core.table().unanswered_connections(task_id)
     }
 
     /// Waits until this worker has no open or pending connection to the task. Use a timeout, because clients may stay
@@ -271,15 +271,15 @@ impl Mesh {
     }
 
     /// Unregisters all local containers except `tasks`, and aborts their remaining connections.
-    pub fn retain_local(&self, tasks: &HashSet<String>) {
-        self.0.core.table().retain_local(tasks);
+    pub fn retain_containers(&self, tasks: &HashSet<String>) {
+        self.0.core.table().retain_containers(tasks);
     }
 
     /// Stops accepting connections from clients and other workers, and waits until all connections have closed. Use a
     /// timeout, because clients may stay connected indefinitely.
     pub async fn drain(&self) {
         let core = &self.0.core;
-        core.closing.cancel();
+        core.stop_accepting.cancel();
         // The table's counts would miss connections that were just accepted and have no task yet.
         core.tracker.close();
         core.tracker.wait().await;
@@ -289,12 +289,17 @@ impl Mesh {
         let errors: Vec<_> = {
             let listeners = lock(&self.0.listeners);
             let entries = listeners.iter();
-            entries.map(|(port, listener)| (*port, listener.error())).collect()
+            entries.map(|(port, listener)| (*port, listener.bind_error())).collect()
         };
         let table = self.0.core.table();
         let ports = errors.into_iter().filter_map(|(published, error)| {
             let (service_name, backends) = table.service_summary(published)?;
-            Some(PortStatus { published, service_name: service_name.to_owned(), backends, error })
+            Some(PortStatus {
+                published,
+                service_name: service_name.to_owned(),
+                backend_count: backends,
+                error,
+            })
         });
         MeshStatus { ports: ports.collect(), version: *self.0.core.version.borrow() }
     }

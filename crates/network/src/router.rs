@@ -8,7 +8,7 @@
 //! # Usage by the worker
 //!
 //! 1. [`preflight_check`] checks whether the host can run a router, which needs `nft` and a kernel with VXLAN.
-//!    [`detect_encrypter`] checks whether the host can join encrypted networks.
+//!    [`detect_wireguard_backend`] checks whether the host can join encrypted networks.
 //! 2. Call [`Router::ensure`] at start-up, in the host's namespace. Then run [`Router::maintain`] in the background to
 //!    repair changes made by other programs. The previous worker's setup keeps working, and [`task_addresses`] returns
 //!    the addresses of its tasks.
@@ -91,7 +91,7 @@ pub use desired_state::{
 pub use egress::{EgressPath, RouteSnapshot};
 pub use encryption::EncryptionConfig;
 pub use error::RouterError;
-pub use preflight::{detect_encrypter, preflight_check};
+pub use preflight::{detect_wireguard_backend, preflight_check};
 pub use sockets::RouterSockets;
 
 use crate::bridge::{
@@ -104,7 +104,7 @@ use crate::kernel::netns;
 pub use crate::kernel::wireguard::{ParseKeyError, PrivateKey, PublicKey, WireguardBackend};
 use crate::{BridgeConfig, NetworkNotice, Subnet};
 use direct::ProbeRunner;
-use error::at_step;
+use error::setup_error;
 use reconcile::ReconcilerState;
 use router_netns::RouterNetns;
 
@@ -136,7 +136,8 @@ const BLACKHOLE_TABLE: u8 = 102;
 const TRANSPARENT_TABLE: u8 = 101;
 const TRANSPARENT_MARK: u32 = 2;
 /// Marks outgoing packets whose destination was translated (DNAT). The mark is set after routing. Before Linux 5.16 it
-/// stays on the encapsulated packet, so the value must not be used by any rule on the host.
+/// stays on the encapsulated packet, which the host's firewall and routing rules then see. The value is therefore one
+/// that no other program is likely to use.
 const DNAT_MARK: u32 = 0x7a5c_0003;
 
 /// Minimum delays between checks. Changes arrive in bursts, and changes on the host are often irrelevant.
@@ -183,7 +184,7 @@ pub struct RouterConfig {
 impl RouterConfig {
     /// Returns the source address that the host sees on connections from its own tasks.
     pub fn source_address(&self) -> Ipv4Addr {
-        self.uplink_subnet.nth(2)
+        self.uplink_subnet.address_at(2)
     }
 
     /// Returns the UDP ports on which tunnel packets from other nodes arrive.
@@ -220,10 +221,10 @@ pub struct Router(Arc<RouterInner>);
 struct RouterInner {
     config: RouterConfig,
     /// Configuration that is maintained on the host's side of the uplink.
-    uplink: BridgeConfig,
+    uplink_config: BridgeConfig,
     /// Netlink socket in the host's namespace.
-    host: Netlink,
-    maintenance: FirewallReconciler,
+    host_netlink: Netlink,
+    host_firewall: FirewallReconciler,
     /// Notifications of changes to the host's firewall rules and forwarding settings.
     host_changes: ChangeSubscription,
     host_generation: GenerationReader,
@@ -243,13 +244,14 @@ pub type UnconnectedTasks = BTreeMap<String, RouterError>;
 impl Router {
     /// Opens the router's namespace, creating it if necessary. Must be called in the host's namespace.
     pub async fn ensure(config: RouterConfig) -> Result<Self, RouterError> {
-        let host = Netlink::open().map_err(at_step("opening a netlink socket"))?;
-        let maintenance = FirewallReconciler::new().map_err(at_step("subscribing to changes"))?;
+        let host = Netlink::open().map_err(setup_error("opening a netlink socket"))?;
+        let maintenance =
+            FirewallReconciler::new().map_err(setup_error("subscribing to changes"))?;
         let router = RouterNetns::open(&config.netns).await?;
         let clone_netns = || router.netns.try_clone();
-        let probes = ProbeRunner::spawn(clone_netns().map_err(at_step("opening sockets"))?);
+        let probes = ProbeRunner::spawn(clone_netns().map_err(setup_error("opening sockets"))?);
         let sockets = clone_netns().and_then(RouterSockets::from_netns);
-        let sockets = sockets.map_err(at_step("opening sockets"))?;
+        let sockets = sockets.map_err(setup_error("opening sockets"))?;
         let uplink = BridgeConfig {
             bridge_name: config.host_device.clone(),
             subnet: config.uplink_subnet,
@@ -257,14 +259,14 @@ impl Router {
             ..BridgeConfig::new("")
         };
         let host_changes =
-            ChangeSubscription::subscribe().map_err(at_step("subscribing to changes"))?;
+            ChangeSubscription::subscribe().map_err(setup_error("subscribing to changes"))?;
         let host_generation =
-            GenerationReader::open().map_err(at_step("subscribing to changes"))?;
+            GenerationReader::open().map_err(setup_error("subscribing to changes"))?;
         Ok(Router(Arc::new(RouterInner {
             config,
-            uplink,
-            host,
-            maintenance,
+            uplink_config: uplink,
+            host_netlink: host,
+            host_firewall: maintenance,
             host_changes,
             host_generation,
             notices: watch::Sender::default(),
@@ -311,24 +313,26 @@ impl Router {
     }
 
     async fn maintain_fast_path(&self) {
-        let mut reachable = self.0.probes.reachable();
+        let mut reachable = self.0.probes.watch_reachable();
         loop {
             tokio::select! {
                 () = self.0.fast_path_wakeup.notified() => tokio::time::sleep(FAST_PATH_DELAY).await,
-                // Traffic to a peer that is no longer directly reachable is lost until its route is updated.
+                // Reconcile without delay, because traffic to a peer that is no longer directly reachable is lost until
+                // its route is updated.
                 _ = reachable.changed() => {
                     log_outcome(self.0.reconcile(&mut *self.0.state.lock().await).await);
                 }
                 () = tokio::time::sleep(RESYNC_INTERVAL) => {}
             }
             if let Err(error) = self.open_fast_path().await {
-                let error = error.with_cause();
+                let error = error.format_with_cause();
                 tracing::debug!(error, "failed to open the fast path; using the slow path");
             }
         }
     }
 
-    /// Opens the fast path to other nodes for the current desired state. Packets are also delivered without it.
+    /// Opens the fast path to other nodes for the current desired state. The fast path is an optimisation (see
+    /// `fast_path.rs`): packets are also delivered without it.
     pub async fn open_fast_path(&self) -> Result<(), RouterError> {
         self.0.open_fast_path(&mut *self.0.state.lock().await).await
     }
@@ -343,7 +347,8 @@ impl Router {
                 tracing::warn!("the WireGuard device is missing; recreating it");
                 state.request_resync();
             }
-            // The router is notified of its own changes too.
+            // The router's own changes also cause notifications, so check first whether another program changed the
+            // ruleset.
             if lost_wireguard || state.is_ruleset_modified(&self.0.router) {
                 log_outcome(self.0.reconcile(&mut state).await);
             }
@@ -378,7 +383,7 @@ impl Router {
 
     /// Returns the MTU for packets that this host sends from `underlay`, to be used as [`RouterNode::mtu`].
     pub async fn mtu(&self, underlay: IpAddr) -> io::Result<u32> {
-        let host = &self.0.host;
+        let host = &self.0.host_netlink;
         let links = host.links().await?;
         let device_mtu = match find_link_by_address(host, &links, underlay).await? {
             Some(link) => link.mtu,
@@ -417,7 +422,7 @@ fn log_outcome(result: Result<UnconnectedTasks, RouterError>) -> bool {
 /// Creates a network namespace for a container and pins it to `path`. An existing namespace is kept.
 pub async fn create_task_netns(path: &Path) -> io::Result<()> {
     if netns::open(path).await?.is_none() {
-        netns::release(path)?;
+        netns::unpin(path)?;
         netns::create(path, CONTAINER_SYSCTLS).await?;
     }
     Ok(())
@@ -435,7 +440,7 @@ pub async fn task_addresses(path: &Path) -> io::Result<Vec<Ipv4Addr>> {
 
 /// Releases a container's namespace; it may be gone already.
 pub fn release_task_netns(path: &Path) -> io::Result<()> {
-    netns::release(path)
+    netns::unpin(path)
 }
 
 /// Returns the name of the router's end of a task's veth pair.

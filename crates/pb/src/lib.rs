@@ -1,5 +1,5 @@
-//! Generated protobuf types and gRPC stubs, and the descriptor set. The only hand-written parts are the codec's buffer
-//! sizes and the lookup of the option `since`.
+//! Generated protobuf types and gRPC stubs, and the descriptor set. The only code that is not generated sets the
+//! codec's buffer sizes and looks up the field option `since`, which names the release that introduced a field.
 #![allow(clippy::all, clippy::too_many_lines, clippy::unwrap_used)] // The code is generated.
 
 mod codec;

@@ -1,4 +1,5 @@
-//! Finds the fields of a message that have the option `since`, and therefore need a certain release.
+//! Determines the minimum release that supports a message. The protobuf option `since` names the release that
+//! introduced a field.
 
 use prost::Name;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -26,18 +27,19 @@ pub struct VersionRequirement {
     pub path: String,
 }
 
-/// Returns the set field that requires the newest release (the first, if several do), or `None` if no set field has the
-/// option `since`.
+/// Among the fields that are set in `message`, returns the field that requires the newest release (the first, if
+/// several do). Returns `None` if none of them has the option `since`.
 pub fn min_version<M: Name>(message: &M) -> Option<VersionRequirement> {
     let name = M::full_name();
     let has_versioned_fields = VERSIONED_FIELDS.iter().any(|field| field.message == name);
     let mut newest = None;
     // The encoding contains exactly the fields that are set.
-    has_versioned_fields.then(|| visit(&name, &message.encode_to_vec(), "", &mut newest));
+    has_versioned_fields
+        .then(|| find_newest_field(&name, &message.encode_to_vec(), "", &mut newest));
     newest
 }
 
-fn visit(
+fn find_newest_field(
     message: &str,
     mut bytes: &[u8],
     prefix: &str,
@@ -61,7 +63,7 @@ fn visit(
             let length = usize::try_from(decode_varint(&mut value).ok()?).ok()?;
             let prefix =
                 if field.is_repeated { format!("{path}[{index}].") } else { format!("{path}.") };
-            visit(field.type_name, value.get(..length)?, &prefix, newest)?;
+            find_newest_field(field.type_name, value.get(..length)?, &prefix, newest)?;
         }
     }
     Some(())

@@ -38,7 +38,7 @@ pub struct AcmePlan {
     /// Steps that remove issuance state that is no longer needed.
     pub cleanup: Vec<IssuanceUpdate>,
     /// Hosts whose certificates the internal CA should sign.
-    pub internal: Vec<String>,
+    pub internal_ca_hosts: Vec<String>,
     /// Jobs to start, each with its host.
     pub jobs: Vec<(String, AcmeJob)>,
     /// Time of the next planning pass, unless the state changes or a job ends earlier.
@@ -64,7 +64,7 @@ pub fn serving_nodes(state: &State) -> impl Iterator<Item = &Node> {
 /// Returns the compromised certificates that no route serves any more.
 pub fn due_revocations(state: &State) -> impl Iterator<Item = &PendingRevocation> {
     let is_served = |revocation: &PendingRevocation| {
-        let serving = state.certificates().served_for(&revocation.host);
+        let serving = state.certificates().served_certificate(&revocation.host);
         serving.is_some_and(|(_, certificate)| certificate.chain_pem == revocation.chain_pem)
             && state.routes_of_host(&revocation.host).any(|(route, _)| route.is_https())
     };
@@ -81,7 +81,7 @@ pub fn plan(state: &State, tracker: &AcmeJobTracker, now_ms: u64) -> AcmePlan {
         state,
         tracker,
         now_ms,
-        settings_digest: backoff::digest_settings(&state.ingress_settings().acme),
+        settings_digest: backoff::hash_acme_settings(&state.ingress_settings().acme),
         plan: AcmePlan::default(),
         orders: Vec::new(),
         dns_checks: Vec::new(),
@@ -92,10 +92,10 @@ pub fn plan(state: &State, tracker: &AcmeJobTracker, now_ms: u64) -> AcmePlan {
         let issuance = state.certificates().issuance(&route.host).unwrap_or(&no_issuance);
         pass.plan_host(route, issuance);
     }
-    pass.drop_unused();
+    pass.clean_up_unused_hosts();
     pass.choose_jobs();
     pass.plan.cleanup.truncate(MAX_STEPS_PER_COMMAND);
-    pass.plan.internal.truncate(MAX_STEPS_PER_COMMAND);
+    pass.plan.internal_ca_hosts.truncate(MAX_STEPS_PER_COMMAND);
     pass.plan
 }
 
@@ -137,12 +137,14 @@ impl<'a> AcmePass<'a> {
             self.is_due_or_wake(renewal::renew_at_ms(self.state, host, issuer, self.now_ms));
         match issuer {
             CertificateIssuer::NotNeeded => {}
-            CertificateIssuer::Internal if is_due => self.plan.internal.push(host.to_owned()),
+            CertificateIssuer::Internal if is_due => {
+                self.plan.internal_ca_hosts.push(host.to_owned())
+            }
             CertificateIssuer::Acme if is_due => self.queue_order(host, issuance),
             _ if issuance.has_attempt() => self.add_cleanup(host, issuance, IssuanceStep::Abandon),
             CertificateIssuer::Acme => {
                 let at_ms = self.tracker.next_query_ms(host, issuance.obtained_ms);
-                if self.is_from_directory(issuance)
+                if self.is_from_configured_ca(issuance)
                     && self.can_start_job(host)
                     && self.is_due_or_wake(at_ms)
                 {
@@ -159,7 +161,7 @@ impl<'a> AcmePass<'a> {
             return;
         }
         let expiry_ms = issuance.certificate.as_ref().map(|certificate| certificate.not_after_ms);
-        let is_renewal = self.is_from_directory(issuance) && expiry_ms > Some(self.now_ms);
+        let is_renewal = self.is_from_configured_ca(issuance) && expiry_ms > Some(self.now_ms);
         let has_challenge = self.state.certificates().challenge(host).is_some();
         let rank = match () {
             () if has_challenge => (0, 0),
@@ -195,14 +197,14 @@ impl<'a> AcmePass<'a> {
     }
 
     /// Returns whether the current certificate was issued by the CA at the configured ACME directory URL.
-    fn is_from_directory(&self, issuance: &IssuanceState) -> bool {
+    fn is_from_configured_ca(&self, issuance: &IssuanceState) -> bool {
         let directory = self.state.ingress_settings().acme.directory_url();
         issuance.certificate.as_ref().is_some_and(|certificate| certificate.is_issued_by(directory))
     }
 
     /// Removes the state of hosts without a route. Such a host keeps its certificate and its back-off until they
     /// expire, so that deploying it again does not count against the CA's rate limits.
-    fn drop_unused(&mut self) {
+    fn clean_up_unused_hosts(&mut self) {
         let state = self.state;
         let mut retained = Vec::new();
         for (host, issuance) in state.certificates().issuances() {

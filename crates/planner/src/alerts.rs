@@ -58,10 +58,10 @@ pub struct AlertEvaluator {
     has_evaluated: bool,
     /// For each alert key: the fingerprint of its finding (`None` if there is no finding), and the uptime since which
     /// that has been unchanged. The maps below use the same keys.
-    since: BTreeMap<String, (Option<u64>, u64)>,
+    unchanged_since: BTreeMap<String, (Option<u64>, u64)>,
     /// The uptime since which an alert's recorded cause no longer applies.
     cause_gone_since: BTreeMap<String, u64>,
-    failures: BTreeMap<String, u32>,
+    failure_counts: BTreeMap<String, u32>,
 }
 
 /// The inputs of one evaluation.
@@ -73,7 +73,7 @@ struct AlertEvaluation<'a> {
 }
 
 impl<'a> AlertEvaluation<'a> {
-    fn open_alert(self, kind: AlertKind, object: &str) -> Option<&'a Alert> {
+    fn find_open_alert(self, kind: AlertKind, object: &str) -> Option<&'a Alert> {
         let open_alerts = &self.state.monitoring().alerts.troubles;
         if open_alerts.is_empty() {
             None
@@ -98,7 +98,7 @@ impl AlertEvaluator {
         new_id: &mut impl FnMut() -> u64,
     ) -> Option<AlertUpdate> {
         let alerts = &state.monitoring().alerts;
-        if alerts.recipients().next().is_none() {
+        if alerts.message_targets().next().is_none() {
             *self = Self::default();
             return None;
         }
@@ -113,7 +113,7 @@ impl AlertEvaluator {
         let mut open_alerts: OpenAlertMap =
             alerts.troubles.iter().map(|(key, stored)| (key.clone(), (**stored).clone())).collect();
         self.update_timers(eval, &findings, &open_alerts);
-        let mut notifier = Notifier::new(eval, &findings, &self.failures);
+        let mut notifier = Notifier::new(eval, &findings, &self.failure_counts);
         let resolved = self.resolve_alerts(eval, &findings, &mut open_alerts, &mut notifier);
         for key in keys_by_kind(&findings) {
             let is_due = self.unchanged_for_ms(eval, key) >= findings[key].min_duration_ms;
@@ -188,24 +188,26 @@ impl AlertEvaluator {
         open_alerts: &OpenAlertMap,
     ) {
         let is_known = |key: &String| findings.contains_key(key) || open_alerts.contains_key(key);
-        self.since.retain(|key, _| is_known(key));
-        self.failures.retain(|key, _| is_known(key));
+        self.unchanged_since.retain(|key, _| is_known(key));
+        self.failure_counts.retain(|key, _| is_known(key));
         for key in findings.keys().chain(open_alerts.keys()) {
             let fingerprint = findings.get(key).map(|finding| finding.fingerprint);
-            if self.since.get(key).is_none_or(|(previous, _)| *previous != fingerprint) {
-                self.since.insert(key.clone(), (fingerprint, eval.uptime_ms));
+            if self.unchanged_since.get(key).is_none_or(|(previous, _)| *previous != fingerprint) {
+                self.unchanged_since.insert(key.clone(), (fingerprint, eval.uptime_ms));
             }
         }
         for (key, finding) in findings.iter().filter(|(_, finding)| finding.new_failures > 0) {
             let recorded = open_alerts.get(key).map_or(0, |alert| alert.failures);
-            let failures = self.failures.entry(key.clone()).or_insert(recorded);
+            let failures = self.failure_counts.entry(key.clone()).or_insert(recorded);
             *failures = failures.saturating_add(finding.new_failures);
         }
     }
 
     /// Returns how long the finding with this key has been present, or absent.
     fn unchanged_for_ms(&self, eval: AlertEvaluation<'_>, key: &str) -> u64 {
-        self.since.get(key).map_or(0, |(_, since_ms)| eval.uptime_ms.saturating_sub(*since_ms))
+        self.unchanged_since
+            .get(key)
+            .map_or(0, |(_, since_ms)| eval.uptime_ms.saturating_sub(*since_ms))
     }
 
     /// Removes the alerts that have resolved and returns their keys.
@@ -237,7 +239,7 @@ pub fn list_open_alerts(state: &State, warnings: &[ClusterWarning], now: PlanTim
     let eval = AlertEvaluation { state, now, uptime_ms: 0 };
     let findings = AlertEvaluator::default().collect_findings(eval, warnings);
     let mut open_alerts = OpenAlertMap::new();
-    if alerts.recipients().next().is_none() {
+    if alerts.message_targets().next().is_none() {
         for key in keys_by_kind(&findings).filter(|key| !findings[*key].is_expected) {
             try_open_alert(eval, key, &findings[key], &mut open_alerts, 0);
         }

@@ -9,7 +9,7 @@ use cluster_model::{Service, ServiceId, State, Task};
 
 /// Returns whether the task is serving on a node that is not known to be down.
 pub(crate) fn is_healthy(state: &State, task: &Task) -> bool {
-    task.is_serving() && task.node.is_some_and(|node| !state.is_down(node))
+    task.is_serving() && task.node.is_some_and(|node| !state.is_node_down(node))
 }
 
 /// Returns the number of slots that a service should have filled, given that `filled` are filled now. The slots of a

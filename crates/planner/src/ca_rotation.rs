@@ -7,7 +7,7 @@ use cluster_model::{SecurityCommand, State};
 
 /// Returns the command that advances the rotation, if one is due.
 pub fn plan(state: &State, now_ms: u64) -> Option<SecurityCommand> {
-    let rotation = state.rotation()?;
+    let rotation = state.ca_rotation()?;
     if state.ca_rotation_blockers().next().is_some() {
         return None;
     }

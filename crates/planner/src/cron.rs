@@ -7,9 +7,11 @@
 //! Schedules follow the leader's wall clock, including adjustments. Setting the clock back a little does not repeat a
 //! launch.
 //!
-//! Because a launch is a service, all service commands work on it; overlapping runs inside one service would need two
-//! generations of slots. Only the leader computes calendars, with a built-in time zone database, so the clocks of other
-//! managers do not matter.
+//! Each launch is a child service, so all service commands work on it, and overlapping runs do not have to share the
+//! slots of one service.
+//!
+//! Only the leader evaluates schedules, with a built-in time zone database, so the clocks of other managers do not
+//! matter.
 
 mod schedule;
 
@@ -40,12 +42,12 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
         }
     };
     let mut children: Vec<&Service> =
-        view.state.children(service.id).filter(|child| !child.removed).collect();
+        view.state.launched_jobs(service.id).filter(|child| !child.removed).collect();
     children.sort_unstable_by_key(|child| Reverse((child.created_at_ms, child.id)));
     prune_history(&children, schedule, steps);
     let (date_ms, last_launch_ms) = (view.now.wall_ms, service.last_launch_ms);
     if last_launch_ms > date_ms.saturating_add(MAX_CLOCK_SKEW_MS) {
-        steps.change(PlanStep::SetBackLaunches { parent: service.id, last_launch_ms, date_ms });
+        steps.add_change(PlanStep::SetBackLaunches { parent: service.id, last_launch_ms, date_ms });
         return;
     }
     let due = calendar.last_at_or_before(date_ms).filter(|at_ms| *at_ms > last_launch_ms);
@@ -69,7 +71,7 @@ fn launch_or_skip(
     }
     let parent = view.service.id;
     let mut skip = |message: String| {
-        steps.change(PlanStep::SkipLaunch {
+        steps.add_change(PlanStep::SkipLaunch {
             parent,
             scheduled_at_ms: at_ms,
             message: message.into(),
@@ -92,7 +94,7 @@ fn launch_or_skip(
         }
         (OverlapPolicy::Replace, _) => {
             for child in unfinished {
-                steps.change(remove_job(child));
+                steps.add_change(remove_job(child));
             }
         }
         (OverlapPolicy::Forbid, None) | (OverlapPolicy::Allow, _) => {}
@@ -116,7 +118,7 @@ fn prune_history(children: &[&Service], schedule: &JobSchedule, steps: &mut Stag
         if !steps.take_quota() {
             return;
         }
-        steps.change(remove_job(child));
+        steps.add_change(remove_job(child));
     }
 }
 

@@ -28,7 +28,7 @@ pub use copies::why_no_second_copy;
 use group::{PartGroup, PartGroups};
 pub use restores::node_for_restore;
 pub use rollback::{failed_rollback_remedy, select_rollback_snapshots, volumes_without_snapshots};
-pub use takeovers::{called_off_takeovers, parts_to_take_over, unreplicated_companions};
+pub use takeovers::{cancelled_takeover_events, parts_to_take_over, unreplicated_companions};
 
 /// Maximum number of changes in one plan. The next plan contains the rest.
 const MAX_CHANGES: usize = 64;
@@ -123,13 +123,13 @@ impl DataPlan<'_> {
     }
 
     /// Runs a search over all nodes, unless this plan has reached its limit of unsuccessful searches.
-    fn search(&mut self, search: impl FnOnce() -> Option<NodeId>) -> Option<NodeId> {
+    fn search_node(&mut self, search: impl FnOnce() -> Option<NodeId>) -> Option<NodeId> {
         let found = (self.searches_left > 0).then(search)?;
         self.searches_left -= usize::from(found.is_none());
         found
     }
 
-    fn change(&mut self, part_ref: &PartAt, change: PartChange) {
+    fn change_part(&mut self, part_ref: &PartAt, change: PartChange) {
         self.add(DataChange::Part { at: part_ref.clone(), change });
     }
 
@@ -167,6 +167,6 @@ fn plan_conversion(plan: &mut DataPlan<'_>, part_ref: &PartAt) {
         && plan.state.node(part.home).is_some_and(supports_btrfs)
     {
         let ticket = (plan.new_ticket)();
-        plan.change(part_ref, PartChange::Convert { ticket });
+        plan.change_part(part_ref, PartChange::Convert { ticket });
     }
 }

@@ -46,7 +46,7 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
             | DrainVerdict::Queued { until_ms, .. }
             | DrainVerdict::AwaitBudget { until_ms, .. } => {
                 // An awaited replacement becomes unschedulable if another service takes the last node that fits it.
-                steps.depend_on_others();
+                steps.replan_on_other_changes();
                 until_ms.into_iter().for_each(|at_ms| steps.wake_at(at_ms));
             }
         }
@@ -75,7 +75,7 @@ fn stop_and_replace(view: &StageView<'_>, draining: &DrainingTask<'_>, steps: &m
 fn start_replacement(view: &StageView<'_>, draining: &DrainingTask<'_>, steps: &mut StageSteps) {
     let task = draining.task;
     let must_wait =
-        !may_overlap(view.state, view.service) || draining.slot.any_alive(Some(task.id));
+        !may_overlap(view.state, view.service) || draining.slot.has_alive_task(Some(task.id));
     let new = NewTask {
         desired: if must_wait { DesiredState::Ready } else { DesiredState::Running },
         restarts: task.restarts,
@@ -172,7 +172,7 @@ pub(crate) fn assess_tasks<'a>(view: &StageView<'a>) -> Vec<DrainingTask<'a>> {
         .slots
         .iter()
         .filter_map(|slot| {
-            let task = slot.active_task().filter(|task| task.extras.target.is_none())?;
+            let task = slot.active_task().filter(|task| task.extras.pinned_node.is_none())?;
             let node = state.node(task.node?)?;
             Some((slot, task, node, move_reason(state, view.service, task)?))
         })
@@ -183,13 +183,13 @@ pub(crate) fn assess_tasks<'a>(view: &StageView<'a>) -> Vec<DrainingTask<'a>> {
     draining.sort_by_key(|(_, task, ..)| is_healthy(state, task));
     let mut limiter = DrainLimiter::new(view);
     let assess = |(slot, task, node, cause): (Slot<'a>, &'a Task, &'a Node, RescheduleCause)| {
-        let verdict = verdict(view, &slot, task, node, cause, &mut limiter);
+        let verdict = drain_verdict(view, &slot, task, node, cause, &mut limiter);
         DrainingTask { task, slot, cause, verdict }
     };
     draining.into_iter().map(assess).collect()
 }
 
-fn verdict<'a>(
+fn drain_verdict<'a>(
     view: &StageView<'a>,
     slot: &Slot<'a>,
     task: &'a Task,
@@ -268,7 +268,7 @@ pub(crate) fn abandoned_replacements<'s>(
     let node_version = node.map_or(0, |node| node.version);
     let (id, revision) = (task.id, task.revision);
     slot.tasks().filter(move |other| {
-        let is_replacement = other.extras.beside == Some(id) && other.revision == revision;
+        let is_replacement = other.extras.overlaps_with == Some(id) && other.revision == revision;
         is_replacement && !other.should_run() && other.version > node_version
     })
 }
@@ -283,7 +283,7 @@ pub(crate) fn move_reason(
     if node.spec.availability == NodeAvailability::Drain {
         return Some(RescheduleCause::NodeDrained);
     }
-    if !service.may_stay(task.revision, node) {
+    if !service.task_may_stay_on(task.revision, node) {
         return Some(RescheduleCause::ConstraintsNotMet);
     }
     volumes::closed_part(state, service, task).map(|_| RescheduleCause::Volume)

@@ -15,7 +15,7 @@ const MIN_REPORTED_WAIT_MS: u64 = 5_000;
 const MAX_WAIT_EVENTS: usize = 500;
 
 /// Returns the events that the leader of `term` should record.
-pub fn unrecorded(state: &State, leader: NodeId, term: u64, now_ms: u64) -> Vec<Event> {
+pub fn unrecorded_events(state: &State, leader: NodeId, term: u64, now_ms: u64) -> Vec<Event> {
     let Some(history) = state.events() else { return Vec::new() };
     let mut events = Vec::new();
     let manager = state.cluster().and_then(|cluster| cluster.managers.get(&leader));
@@ -48,7 +48,7 @@ fn wait_events(state: &State, history: &EventHistory, now_ms: u64) -> impl Itera
         // A successor that is not due to run yet is not waiting for a node.
         let is_due = task.desired == DesiredState::Running || task.status.details.message.is_some();
         // The back-off between attempts is no wait either: the failure has its own event.
-        if is_due && restart::delay::waits_until(state, task, now_ms).is_none() {
+        if is_due && restart::delay::delayed_until_ms(state, task, now_ms).is_none() {
             let (tasks, first) = unplaced.entry(task.service).or_insert((0, task));
             *tasks += 1;
             *first = std::cmp::min_by_key(*first, task, |task| waiting_since_ms(task));
@@ -72,7 +72,8 @@ fn wait_events(state: &State, history: &EventHistory, now_ms: u64) -> impl Itera
         *entry = entry.take().or(is_long.then_some(event));
     }
     let mut ended = Vec::new();
-    for recorded in history.waiting().filter(|recorded| waiting.remove(&recorded.service).is_none())
+    for recorded in
+        history.pending_events().filter(|recorded| waiting.remove(&recorded.service).is_none())
     {
         let Event { service, stack, .. } = recorded.clone();
         let event = Event::new(now_ms, EventKind::Waiting, &service, EventDetail::WaitEnded);

@@ -68,12 +68,13 @@ pub fn task(view: &State, id: TaskId, now_ms: u64) -> TaskExplanation {
         let verdict = "its service was removed".to_owned();
         return TaskExplanation { verdict, ..TaskExplanation::default() };
     };
-    let obstacles = inspection.tally.nodes.iter().map(|(obstacle, nodes)| ObstructedNodes {
-        count: nodes.len(),
-        reason: inspection.tally.describe(*obstacle, nodes.len()),
-        examples: nodes.iter().take(MAX_EXAMPLE_NODES).map(|node| node.name.clone()).collect(),
-    });
-    let (mut verdict, remedies) = match &inspection.current {
+    let obstacles =
+        inspection.tally.nodes_by_obstacle.iter().map(|(obstacle, nodes)| ObstructedNodes {
+            count: nodes.len(),
+            reason: inspection.tally.describe(*obstacle, nodes.len()),
+            examples: nodes.iter().take(MAX_EXAMPLE_NODES).map(|node| node.name.clone()).collect(),
+        });
+    let (mut verdict, remedies) = match &inspection.current_node {
         Some(current) => (
             describe_placed(task, &inspection, current),
             remedy::for_placed_task(view, task, &inspection, current),
@@ -84,7 +85,7 @@ pub fn task(view: &State, id: TaskId, now_ms: u64) -> TaskExplanation {
         ),
     };
     verdict.push_str(&describe_restarts(view, task, now_ms));
-    for node in inspection.failing.iter().take(MAX_EXAMPLE_NODES) {
+    for node in inspection.failing_nodes.iter().take(MAX_EXAMPLE_NODES) {
         verdict.push_str(&format!("; {} goes last, tasks keep failing there", node.name));
     }
     TaskExplanation { verdict, obstacles: obstacles.collect(), remedies }
@@ -112,7 +113,9 @@ fn describe_ended(task: &Task) -> String {
 fn describe_pending(task: &Task, inspection: &PlacementInspection<'_>) -> String {
     match &task.status.details.message {
         Some(message) => format!("pending: {message}"),
-        None if inspection.tally.suitable.is_empty() => "pending: no suitable node".to_owned(),
+        None if inspection.tally.suitable_nodes.is_empty() => {
+            "pending: no suitable node".to_owned()
+        }
         None => "pending: the scheduler has not looked at it yet".to_owned(),
     }
 }
@@ -123,12 +126,16 @@ fn describe_placed(
     current: &RankedNode<'_>,
 ) -> String {
     let node = &current.node.name;
-    if task.extras.target.is_some() {
+    if task.extras.pinned_node.is_some() {
         return format!("on {node}, the only node it may run on");
     }
-    let suitable =
-        1 + inspection.tally.suitable.iter().filter(|node| node.id != current.node.id).count();
-    let Some(next) = &inspection.best_other else {
+    let suitable = 1 + inspection
+        .tally
+        .suitable_nodes
+        .iter()
+        .filter(|node| node.id != current.node.id)
+        .count();
+    let Some(next) = &inspection.best_other_node else {
         return match suitable {
             1 => format!("on {node}, the only suitable node"),
             _ => format!("on {node}; on the other suitable nodes its tasks did not start"),
@@ -204,7 +211,7 @@ fn describe_restarts(view: &State, task: &Task, now_ms: u64) -> String {
     if failed > 0 {
         text.push_str(&format!("; {failed} remembered failures in its slot"));
     }
-    let waits_until = restart::delay::waits_until(view, task, now_ms);
+    let waits_until = restart::delay::delayed_until_ms(view, task, now_ms);
     if let Some(at_ms) = waits_until.filter(|_| task.desired == DesiredState::Ready) {
         text.push_str(&format!("; starts in {}", format_seconds(at_ms - now_ms)));
     } else if task.desired == DesiredState::Ready && task.status.state == ObservedState::Ready {
@@ -237,7 +244,7 @@ pub fn drain(view: &State, node: NodeId, now_ms: u64) -> Vec<String> {
             let reason = match verdict.map(|draining| draining.verdict) {
                 _ if fit::is_stopping(task) => format!("is being stopped ({})", task.reason),
                 Some(verdict) => describe_drain_verdict(view, verdict, now_ms),
-                None if task.extras.target.is_some() => {
+                None if task.extras.pinned_node.is_some() => {
                     "belongs to the node and is to be stopped".into()
                 }
                 None => "is to be stopped".into(),
@@ -276,7 +283,8 @@ fn describe_wait_end(until_ms: Option<u64>, now_ms: u64) -> String {
 /// Describes the wait of a task for its replacement.
 fn describe_replacement(view: &State, successor: &Task, until: &str, wait_end: &str) -> String {
     let attempts = view.tasks_of_slot(successor.service, successor.slot).filter(|other| {
-        other.extras.beside == successor.extras.beside && other.status.state.is_terminal()
+        other.extras.overlaps_with == successor.extras.overlaps_with
+            && other.status.state.is_terminal()
     });
     let failed = attempts.max_by_key(|other| other.created_at_ms).map_or(String::new(), |last| {
         let error = last.status.details.error.as_deref();

@@ -64,7 +64,7 @@ pub fn forecast(
 ) -> Result<Forecast, (usize, ApplyError)> {
     let mut with_commands = ClusterSimulation::new(view, now_ms, seed);
     for (index, command) in commands.iter().enumerate() {
-        with_commands.command(command).map_err(|refusal| (index, refusal))?;
+        with_commands.apply_command(command).map_err(|refusal| (index, refusal))?;
     }
     with_commands.run();
     let mut without_commands = ClusterSimulation::new(view, now_ms, seed);

@@ -62,7 +62,7 @@ fn is_satisfied<'a>(view: &StageView<'a>, slot: &Slot<'a>) -> bool {
 
 /// Returns whether the slot's node currently accepts no new task, so that its task must not be replaced. The slot is
 /// reconsidered when the node is active and ready.
-pub(crate) fn is_frozen(view: &StageView<'_>, slot: &Slot<'_>) -> bool {
+pub(crate) fn is_node_unavailable(view: &StageView<'_>, slot: &Slot<'_>) -> bool {
     target_node(slot).is_some_and(|id| {
         let node = view.state.node(id);
         matches!(eligibility(view, node), NodeEligibility::KeepOnly | NodeEligibility::Unreachable)
@@ -76,7 +76,7 @@ pub(crate) fn has_known_node(view: &StageView<'_>, slot: &Slot<'_>) -> bool {
 
 /// Returns the node to which a slot belongs.
 fn target_node(slot: &Slot<'_>) -> Option<NodeId> {
-    slot.tasks().find_map(|task| task.extras.target)
+    slot.tasks().find_map(|task| task.extras.pinned_node)
 }
 
 fn eligibility(view: &StageView<'_>, node: Option<&Node>) -> NodeEligibility {
@@ -119,7 +119,8 @@ fn retire_slot(
     let node = target_node(slot).and_then(|id| view.state.node(id));
     // A task that the rollout created with the new constraints has no node, and keeps waiting for one that matches.
     let stays = |task: &Task| {
-        task.node.is_none() || node.is_some_and(|node| view.service.may_stay(task.revision, node))
+        task.node.is_none()
+            || node.is_some_and(|node| view.service.task_may_stay_on(task.revision, node))
     };
     let (desired, cause) = match eligibility(view, node) {
         NodeEligibility::Ineligible(RescheduleCause::ConstraintsNotMet)
@@ -131,7 +132,7 @@ fn retire_slot(
         NodeEligibility::Unreachable => (DesiredState::Shutdown, RescheduleCause::NodeDown),
         NodeEligibility::Ineligible(cause) => (DesiredState::Remove, cause),
     };
-    // A completion counts as long as its node exists.
+    // A completed task is kept as long as its node exists, so that the job does not run on that node again.
     let done = view
         .completed_task(slot)
         .filter(|_| cause != RescheduleCause::NodeRemoved)
@@ -187,12 +188,12 @@ fn create_missing_tasks(view: &StageView<'_>, steps: &mut StageSteps) {
         if !steps.take_quota() {
             return;
         }
-        let reason = match slot.and_then(Slot::newest) {
+        let reason = match slot.and_then(Slot::newest_task) {
             // The attempts were exhausted under an older revision; the current revision gets its own.
             Some(last) if last.reason == TaskReason::Exhausted => TaskReason::Update,
             _ => TaskReason::ScaleUp,
         };
-        let alive = slot.is_some_and(|slot| slot.any_alive(None));
+        let alive = slot.is_some_and(|slot| slot.has_alive_task(None));
         let desired = if alive { DesiredState::Ready } else { DesiredState::Running };
         let task = NewTask { desired, target: Some(node.id), ..NewTask::new(number, reason) };
         steps.create_task(view.service.revision, task);

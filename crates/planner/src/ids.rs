@@ -15,7 +15,7 @@ impl IdGenerator {
     }
 
     /// Returns the first of `count` consecutive ids. The range never overflows `u64`.
-    pub fn next_base(&mut self, count: u64) -> TaskId {
+    pub fn allocate_range(&mut self, count: u64) -> TaskId {
         loop {
             self.state = self.state.wrapping_add(0x9E37_79B9_7F4A_7C15);
             let base = mix64(self.state);
@@ -41,7 +41,7 @@ mod tests {
     fn ids_are_deterministic_and_ranges_are_disjoint() {
         let stream = |seed| {
             let mut ids = IdGenerator::new(seed);
-            (0..100).map(|_| ids.next_base(1000).0).collect::<Vec<_>>()
+            (0..100).map(|_| ids.allocate_range(1000).0).collect::<Vec<_>>()
         };
         assert_eq!(stream(7), stream(7));
         assert_ne!(stream(7), stream(8));

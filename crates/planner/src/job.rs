@@ -1,9 +1,11 @@
 //! Jobs: services that run to completion. All decisions are derived from the state.
 //!
 //! A slot is complete once its task of the current run has succeeded, and that task is kept as long as the service
-//! exists. Other stages handle failed attempts, which follow the restart policy, and lost or moved tasks, which cost no
-//! attempt. This module has three stages: marking completed tasks, finishing the run, and starting the next slots of a
-//! replicated job. Each run is a revision, and `apply` removes the tasks of earlier runs.
+//! exists. Each run is a revision, and `apply` removes the tasks of earlier runs.
+//!
+//! This module has three stages: marking completed tasks, finishing the run, and starting the next slots of a
+//! replicated job. Other stages handle failed attempts, which follow the restart policy, and lost or moved tasks, which
+//! cost no attempt.
 
 use std::collections::BTreeMap;
 
@@ -69,7 +71,7 @@ pub(crate) fn finish_run(view: &StageView<'_>, steps: &mut StageSteps) {
         if let Some(ttl_ms) = policy.ttl_after_finished_ms {
             match view.now.pending_deadline(run.finished_at_ms, ttl_ms) {
                 Some(at_ms) => steps.wake_at(at_ms),
-                None => steps.change(cron::remove_job(view.service)),
+                None => steps.add_change(cron::remove_job(view.service)),
             }
         }
         return;
@@ -83,7 +85,7 @@ pub(crate) fn finish_run(view: &StageView<'_>, steps: &mut StageSteps) {
     }
     let Some(outcome) = outcome else { return };
     stop_all(view, outcome, steps);
-    steps.change(PlanStep::FinishJob {
+    steps.add_change(PlanStep::FinishJob {
         service: view.service.id,
         started_at_ms: run.started_at_ms,
         outcome,
@@ -154,7 +156,7 @@ pub(crate) fn start_slots(view: &StageView<'_>, steps: &mut StageSteps) {
     let mut available = if max_concurrent == 0 { u32::MAX } else { max_concurrent };
     let mut by_number = BTreeMap::new();
     for slot in view.slots.iter() {
-        let busy = slot.any_alive(None)
+        let busy = slot.has_alive_task(None)
             || (view.completed_task(&slot).is_none() && slot.active_or_ended_task().is_some());
         available = available.saturating_sub(u32::from(busy));
         by_number.insert(slot.number(), slot);
@@ -166,7 +168,7 @@ pub(crate) fn start_slots(view: &StageView<'_>, steps: &mut StageSteps) {
         if slot.is_some_and(is_taken) {
             continue;
         }
-        let alive = slot.is_some_and(|slot| slot.any_alive(None));
+        let alive = slot.is_some_and(|slot| slot.has_alive_task(None));
         if !alive {
             if available == 0 {
                 continue;

@@ -17,8 +17,8 @@ const MIN_LATE_NODES: usize = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeLease {
     pub last_heartbeat_ms: u64,
-    /// The start of the lease. It is later than `last_heartbeat_ms` if the node may not be responsible for the missing
-    /// heartbeats.
+    /// The start of the lease. It is later than `last_heartbeat_ms` if the lease was extended because the missing
+    /// heartbeats may not be the node's fault.
     pub start_ms: u64,
 }
 
@@ -85,7 +85,7 @@ fn possible_storm_zones<'a>(
 ) -> BTreeSet<&'a str> {
     let mut zones: BTreeMap<&str, (usize, bool)> = BTreeMap::new();
     for (node, age_ms) in
-        lease_ages.iter().filter(|(node, ms)| is_late(*ms) && storm::is_in_service(node))
+        lease_ages.iter().filter(|(node, ms)| is_late(*ms) && storm::counts_for_storms(node))
     {
         let (count, undecided) = zones.entry(storm::node_zone(node)).or_default();
         *count += 1;
@@ -95,7 +95,7 @@ fn possible_storm_zones<'a>(
     // The size of a zone is computed only for the remaining candidates.
     let size = |zone: &str| {
         view.nodes()
-            .filter(|node| storm::is_in_service(node) && storm::node_zone(node) == zone)
+            .filter(|node| storm::counts_for_storms(node) && storm::node_zone(node) == zone)
             .count()
     };
     zones.into_iter().filter(|(zone, (count, _))| count * 2 > size(zone)).map(|(z, _)| z).collect()

@@ -45,7 +45,7 @@ impl<'a> UnreachableTasks<'a> {
 
     /// Returns `None` if the task is not on an unreachable node, or is about to be replaced.
     pub fn wait_reason(&self, task: &Task) -> Option<String> {
-        let node = task.node.filter(|node| self.state.is_down(*node))?;
+        let node = task.node.filter(|node| self.state.is_node_down(*node))?;
         if !task.fills_slot() || !task.holds_resources() {
             return None;
         }
@@ -70,7 +70,7 @@ impl<'a> UnreachableTasks<'a> {
 
 pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
     for (task, node) in tasks_on_down_nodes(view) {
-        match verdict(view.service, view.storms, view.now, task, node) {
+        match verdict(view.service, view.storm_guard, view.now, task, node) {
             LossVerdict::Lost => {
                 if !steps.take_quota() {
                     return;
@@ -125,7 +125,7 @@ fn verdict<'a>(
             }
         }
     }
-    match storms.hold_for(node) {
+    match storms.blocking_storm(node) {
         Some(hold) => {
             LossVerdict::Wait { until_ms: hold.ends_ms, reason: LossWaitReason::Storm(hold) }
         }
@@ -133,13 +133,14 @@ fn verdict<'a>(
     }
 }
 
-/// Returns the time by which the worker is certain to have stopped the task by itself. The worker counts from the last
-/// acknowledgement that it received, which is older than its last heartbeat, and the lease has already expired.
+/// Returns the time by which the worker is certain to have stopped the task by itself. The worker counts `after_ms`
+/// from the last heartbeat response that it received. This function counts from the later time at which the node was
+/// declared down, so the result is never too early.
 fn stopped_at_ms(service: &Service, now: PlanTime, task: &Task, node: &Node, after_ms: u64) -> u64 {
     let shutdown_ms = service.task_spec(task.revision).map_or(0, |spec| {
         spec.container.stop_grace_period_ms.saturating_add(spec.drain_timeout_ms)
     });
-    // A previous leader's clock may have recorded the expiry of the lease.
+    // A previous leader's clock may have recorded that time, so the wait starts no earlier than this leader's term.
     let since_ms = now.corrected_ms(node.state_since_ms).max(now.leader_since_ms);
     since_ms
         .saturating_add(after_ms)

@@ -18,7 +18,7 @@ pub const MAX_PROMOTION_LAG: u64 = 1_000;
 pub struct ManagerPeer {
     pub id: NodeId,
     pub name: String,
-    pub voter: bool,
+    pub is_voter: bool,
     /// Milliseconds since the manager last responded; 0 for the leader itself.
     pub since_contact_ms: u64,
     /// Number of log entries that the manager does not have yet.
@@ -57,14 +57,14 @@ fn majority(voters: usize) -> usize {
 
 /// Returns the number of additional voters that may fail before writes stop.
 pub fn failure_tolerance(peers: &[ManagerPeer]) -> usize {
-    let voters = peers.iter().filter(|peer| peer.voter).count();
-    let reachable = peers.iter().filter(|peer| peer.voter && peer.is_reachable()).count();
+    let voters = peers.iter().filter(|peer| peer.is_voter).count();
+    let reachable = peers.iter().filter(|peer| peer.is_voter && peer.is_reachable()).count();
     reachable.saturating_sub(majority(voters))
 }
 
 fn format_peers(peers: &[&ManagerPeer]) -> String {
     let format_peer = |peer: &&ManagerPeer| {
-        format!("{} (for {})", peer.name, duration::rounded(peer.since_contact_ms))
+        format!("{} (for {})", peer.name, duration::format_rounded(peer.since_contact_ms))
     };
     peers.iter().map(format_peer).collect::<Vec<_>>().join(", ")
 }
@@ -88,7 +88,7 @@ fn check_quorum(voters: &[&ManagerPeer], when: &str) -> Result<(), String> {
 /// Refuses a change that would leave the managers without a quorum. The error names the unreachable managers and
 /// suggests a remedy. A change that is already in effect is accepted.
 pub fn check_change(peers: &[ManagerPeer], change: VoterChange) -> Result<(), String> {
-    let voters: Vec<&ManagerPeer> = peers.iter().filter(|peer| peer.voter).collect();
+    let voters: Vec<&ManagerPeer> = peers.iter().filter(|peer| peer.is_voter).collect();
     let (VoterChange::Promote(id) | VoterChange::Demote(id) | VoterChange::Remove(id)) = change;
     let Some(peer) = peers.iter().find(|peer| peer.id == id) else {
         return match change {
@@ -101,9 +101,9 @@ pub fn check_change(peers: &[ManagerPeer], change: VoterChange) -> Result<(), St
     })?;
     let name = &peer.name;
     let after: Vec<&ManagerPeer> = match change {
-        VoterChange::Promote(_) if peer.voter => return Ok(()),
+        VoterChange::Promote(_) if peer.is_voter => return Ok(()),
         VoterChange::Promote(_) if !peer.is_reachable() => {
-            let downtime = duration::rounded(peer.since_contact_ms);
+            let downtime = duration::format_rounded(peer.since_contact_ms);
             return Err(format!("{name} is not heard (for {downtime}): start it, then promote it"));
         }
         VoterChange::Promote(_) if peer.lag > MAX_PROMOTION_LAG => {
@@ -111,7 +111,7 @@ pub fn check_change(peers: &[ManagerPeer], change: VoterChange) -> Result<(), St
             return Err(format!("{name} still lacks {lag} entries of the log; try again shortly"));
         }
         VoterChange::Promote(_) => voters.iter().copied().chain([peer]).collect(),
-        VoterChange::Demote(_) | VoterChange::Remove(_) if !peer.voter => return Ok(()),
+        VoterChange::Demote(_) | VoterChange::Remove(_) if !peer.is_voter => return Ok(()),
         VoterChange::Demote(_) | VoterChange::Remove(_) => {
             voters.iter().copied().filter(|other| other.id != id).collect()
         }
@@ -132,7 +132,7 @@ pub fn plan_replacement(peers: &[ManagerPeer], after_ms: u64) -> VoterReplacemen
     if after_ms == 0 {
         return VoterReplacement::NotNeeded { recheck_in_ms: None };
     }
-    let voters: Vec<&ManagerPeer> = peers.iter().filter(|peer| peer.voter).collect();
+    let voters: Vec<&ManagerPeer> = peers.iter().filter(|peer| peer.is_voter).collect();
     let dead = voters
         .iter()
         .copied()
@@ -144,10 +144,10 @@ pub fn plan_replacement(peers: &[ManagerPeer], after_ms: u64) -> VoterReplacemen
             unreachable.map(|peer| after_ms.saturating_sub(peer.since_contact_ms)).min();
         return VoterReplacement::NotNeeded { recheck_in_ms };
     };
-    let dead_for = duration::rounded(dead.since_contact_ms);
+    let dead_for = duration::format_rounded(dead.since_contact_ms);
     let spare = peers
         .iter()
-        .filter(|peer| !peer.voter && peer.is_reachable() && peer.lag <= MAX_PROMOTION_LAG)
+        .filter(|peer| !peer.is_voter && peer.is_reachable() && peer.lag <= MAX_PROMOTION_LAG)
         .min_by_key(|peer| (peer.lag, peer.id));
     let Some(spare) = spare else {
         return VoterReplacement::Blocked(format!(

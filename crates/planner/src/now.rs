@@ -67,9 +67,11 @@ fn shift_to_new_clock(at_ms: u64, from_ms: u64, to_ms: u64) -> u64 {
     at_ms.saturating_add(to_ms).saturating_sub(from_ms)
 }
 
-/// Returns the time at which `duration_ms` will have elapsed since `start_ms`, or `None` if it has already elapsed. Use
-/// this for timestamps from a worker's clock, whose error is never corrected, and only where ending the wait early is
-/// harmless: a timestamp far in the future is not waited for.
+/// Returns the time at which `duration_ms` will have elapsed since `start_ms`, or `None` if it has already elapsed.
+///
+/// Unlike [`PlanTime::pending_deadline`], this does not correct for clock adjustments, so it suits timestamps from a
+/// worker's clock. A timestamp far in the future also yields `None`, so use this only where ending the wait early is
+/// harmless.
 pub(crate) fn upcoming_deadline(now_ms: u64, start_ms: u64, duration_ms: u64) -> Option<u64> {
     if_upcoming(now_ms, start_ms.saturating_add(duration_ms), duration_ms.saturating_mul(2))
 }

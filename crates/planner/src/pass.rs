@@ -32,9 +32,9 @@ const NODE_SCAN_THRESHOLD: usize = 256;
 const MAX_ROUNDS: usize = 24;
 type StageFn = fn(&StageView<'_>, &mut StageSteps);
 
-/// The stages of a replicated service, in order: data locations, before any task moves; lost tasks; the set of slots;
-/// their revisions, so that a slot that failed during an update is not first restarted with the old revision; restarts;
-/// drains; history.
+/// The stages of a replicated service. `volumes` comes first, so that data locations are decided before any task moves.
+/// `rollout` comes before `restart`, so that a slot that failed during an update is not first restarted with the old
+/// revision.
 const REPLICATED: &[StageFn] = &[
     volumes::plan,
     lost::plan,
@@ -128,7 +128,7 @@ pub fn plan_with_limits(
         }
     };
     // Start at a random service, so that truncated passes do not always skip the same services.
-    let first = ids.next_base(1).0 as usize % services.len().max(1);
+    let first = ids.allocate_range(1).0 as usize % services.len().max(1);
     services.rotate_left(first);
     let mut pass = PlanningPass::new(view, now, scan_limits);
     pass.allow_launches = !matches!(scope, PlanScope::Forecast(_));
@@ -140,7 +140,7 @@ pub fn plan_with_limits(
         pass.schedule(ids);
         let mut dirty = std::mem::take(&mut pass.dirty);
         if !dirty.is_empty() {
-            dirty.append(&mut pass.dependents);
+            dirty.append(&mut pass.cross_dependent_services);
         }
         services = with_parents(pass.draft.state(), &dirty).into_iter().collect();
         if services.is_empty() || pass.slots_left == 0 {
@@ -185,7 +185,7 @@ struct PlanningPass {
     /// Services that changed in this round.
     dirty: BTreeSet<ServiceId>,
     /// Services that are reconciled again when any other service changes.
-    dependents: BTreeSet<ServiceId>,
+    cross_dependent_services: BTreeSet<ServiceId>,
     slots_left: usize,
     placements_left: usize,
     scan_limits: ScanLimits,
@@ -205,7 +205,7 @@ impl PlanningPass {
             all_nodes_usable: None,
             visited_replicas: 0,
             dirty: BTreeSet::new(),
-            dependents: BTreeSet::new(),
+            cross_dependent_services: BTreeSet::new(),
             slots_left: MAX_SLOTS_PER_PASS,
             placements_left: MAX_PLACEMENTS,
             scan_limits,
@@ -285,7 +285,7 @@ impl PlanningPass {
         let mut steps = StageSteps::with_quota(quota);
         stage(view, &mut steps);
         let output = steps.finish(quota, view.service.id, ids);
-        self.slots_left -= output.slots;
+        self.slots_left -= output.changed_slots;
         self.truncated |= output.truncated;
         self.plan.wake_at_ms = earliest(self.plan.wake_at_ms, output.wake_at_ms);
         for note in output.notes {
@@ -294,7 +294,7 @@ impl PlanningPass {
             }
         }
         if output.depends_on_others {
-            self.dependents.insert(view.service.id);
+            self.cross_dependent_services.insert(view.service.id);
         }
         if !output.changes.is_empty() {
             self.dirty.insert(view.service.id);
@@ -342,14 +342,14 @@ impl PlanningPass {
         }
         // Placing a task may have created data that other services share.
         let state = self.draft.state();
-        let placed_services = scheduled.services.iter().filter_map(|id| state.service(*id));
+        let placed_services = scheduled.placed_services.iter().filter_map(|id| state.service(*id));
         let volumes = placed_services.flat_map(scope::service_volumes).collect();
         self.dirty.extend(scope::services_using(state, &volumes));
         // A service that only lacked nodes is usually in steady state after the placement, and then needs no further
         // round.
-        for service in scheduled.services {
+        for service in scheduled.placed_services {
             if scheduled.has_stale_reasons
-                || !self.dependents.is_empty()
+                || !self.cross_dependent_services.is_empty()
                 || !self.is_in_steady_state(service)
             {
                 self.dirty.insert(service);

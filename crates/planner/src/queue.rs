@@ -4,8 +4,8 @@
 //! *Guarantees.* A change is never applied while a dependency has a waiting queued change of its own. There is no
 //! timeout: a change waits until its dependency makes progress, or until a user withdraws the change.
 //!
-//! A change is stored whole, so no other component needs to know about the order. If the client waited instead, a
-//! closed terminal would leave a deploy half done.
+//! The cluster stores the complete change, so no other component needs to know about the order of deployment. If the
+//! client waited for the dependencies instead, a closed terminal would leave a deploy half done.
 
 use std::collections::BTreeSet;
 
@@ -66,10 +66,11 @@ fn plan_change(state: &State, queued: &QueuedChange) -> Option<PlanStep> {
 }
 
 fn dependency_status(state: &State, dependency: &ServiceDependency) -> DependencyStatus {
-    match state.queued(&dependency.service) {
+    match state.queued_change(&dependency.service) {
         Some(queued) if queued.is_waiting() => return DependencyStatus::Pending,
         Some(queued) if queued.version >= dependency.since => {
-            // Only the first cause is passed along a chain.
+            // The dependency's own queued change was abandoned. Only the root cause is reported, so that the message
+            // does not grow along a chain of dependencies.
             let failure = queued.failure.as_deref().unwrap_or_default();
             let cause = failure.rsplit(NOT_CHANGED_PREFIX).next().unwrap_or(failure);
             return DependencyStatus::Failed(format!("{NOT_CHANGED_PREFIX}{cause}"));
@@ -147,7 +148,7 @@ fn slots_status(
         match slot_status(state, service, &slot, dependency) {
             DependencyStatus::Met => {
                 met += 1;
-                nodes.extend(slot.tasks().filter_map(|task| task.extras.target));
+                nodes.extend(slot.tasks().filter_map(|task| task.extras.pinned_node));
             }
             DependencyStatus::Pending => {}
             failed @ DependencyStatus::Failed(_) => return failed,
@@ -176,7 +177,7 @@ fn slot_status(
     };
     let failed =
         |reason: &str| DependencyStatus::Failed(format!("{reason} in slot {}", slot.number()));
-    let is_reachable = |task: &&Task| task.node.is_some_and(|node| !state.is_down(node));
+    let is_reachable = |task: &&Task| task.node.is_some_and(|node| !state.is_node_down(node));
     let serving = current()
         .filter(is_reachable)
         .find(|task| task.is_serving() && !state.awaits_restore(task));

@@ -45,7 +45,7 @@ fn history_limit(view: &StageView<'_>) -> usize {
 
 /// Returns the oldest tasks beyond the limit. Tasks that still affect a decision are kept: tasks that have not ended or
 /// whose end was not handled, tasks that mark the slot as exhausted or complete, the first failure of the current
-/// rollout, and the baseline of its gate.
+/// rollout, and the old task with which the rollout's checks compare new tasks.
 fn prunable_tasks<'a>(view: &StageView<'a>, slot: &Slot<'a>, keep: usize) -> Vec<&'a Task> {
     let markers = [
         slot.exhausted_task(),

@@ -35,13 +35,13 @@ fn scale_up(view: &StageView<'_>, occupied: &[Slot<'_>], target: usize, steps: &
             return;
         }
         let previous = vacant.get(&number);
-        let reason = match previous.and_then(Slot::newest) {
+        let reason = match previous.and_then(Slot::newest_task) {
             // The attempts were exhausted under an older revision; the current revision gets its own.
             Some(last) if last.reason == TaskReason::Exhausted => TaskReason::Update,
             _ => TaskReason::ScaleUp,
         };
         // A task from an earlier use of this slot number may still be stopping.
-        let alive = previous.is_some_and(|slot| slot.any_alive(None));
+        let alive = previous.is_some_and(|slot| slot.has_alive_task(None));
         let desired = if alive { DesiredState::Ready } else { DesiredState::Running };
         let task = NewTask { desired, ..NewTask::new(number, reason) };
         steps.create_task(view.new_slot_revision(), task);

@@ -22,7 +22,7 @@ use cluster_model::spec::RestartPolicy;
 use cluster_model::task::RescheduleCause;
 use cluster_model::{DesiredState, NewTask, ObservedState, Task, TaskReason};
 
-use self::delay::waits_until;
+use self::delay::delayed_until_ms;
 use crate::slots::{Slot, StageSteps, StageView};
 use crate::{drain, rollout};
 
@@ -39,8 +39,8 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
         }
         let last = task_needing_successor(view, &slot);
         for task in slot.ended_tasks().filter(|task| Some(task.id) != last.map(|last| last.id)) {
-            let was_replacement = task.extras.beside.is_some()
-                && slot.active_task().map(|t| t.id) == task.extras.beside;
+            let was_replacement = task.extras.overlaps_with.is_some()
+                && slot.active_task().map(|t| t.id) == task.extras.overlaps_with;
             let reason = if was_replacement { TaskReason::Withdrawn } else { TaskReason::Restart };
             steps.set_desired(task, DesiredState::Shutdown, reason);
         }
@@ -67,14 +67,14 @@ fn task_needing_successor<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&
 /// Starts a waiting successor, or schedules a wake-up for the end of its delay.
 fn start_when_due(view: &StageView<'_>, slot: &Slot<'_>, task: &Task, steps: &mut StageSteps) {
     let is_blocked_by = |other: &Task| {
-        let is_alive = task.extras.beside == Some(other.id) && other.holds_resources();
+        let is_alive = task.extras.overlaps_with == Some(other.id) && other.holds_resources();
         is_alive && !rollout::may_run_with(view, task.revision, other)
     };
     let has_to_wait = || slot.tasks().any(is_blocked_by);
     if task.desired != DesiredState::Ready || slot.has_conflicting_task(task) || has_to_wait() {
         return;
     }
-    if let Some(at_ms) = waits_until(view.state, task, view.now_ms) {
+    if let Some(at_ms) = delayed_until_ms(view.state, task, view.now_ms) {
         steps.wake_at(at_ms);
     } else if steps.take_quota() {
         steps.set_desired(task, DesiredState::Running, task.reason.clone());
@@ -95,12 +95,12 @@ fn plan_successor(view: &StageView<'_>, slot: &Slot<'_>, last: &Task, steps: &mu
         slot: last.slot,
         desired: DesiredState::Running,
         reason: TaskReason::Restart,
-        not_before_ms: waits_until(view.state, last, view.now_ms).unwrap_or(0),
+        not_before_ms: delayed_until_ms(view.state, last, view.now_ms).unwrap_or(0),
         restarts: last.restarts,
-        target: last.extras.target,
+        target: last.extras.pinned_node,
         beside: last
             .extras
-            .beside
+            .overlaps_with
             .filter(|beside| slot.active_task().is_some_and(|h| h.id == *beside)),
     };
     let mut revision = last.revision;
@@ -151,7 +151,7 @@ fn plan_successor(view: &StageView<'_>, slot: &Slot<'_>, last: &Task, steps: &mu
     }
     let runs_with = |old: &&Task| rollout::may_run_with(view, revision, old);
     let beside = slot.active_task().filter(|old| new.beside == Some(old.id)).filter(runs_with);
-    if new.not_before_ms > 0 || slot.any_alive(beside.map(|old| old.id)) {
+    if new.not_before_ms > 0 || slot.has_alive_task(beside.map(|old| old.id)) {
         new.desired = DesiredState::Ready;
     }
     steps.set_desired(last, DesiredState::Shutdown, new.reason.clone());

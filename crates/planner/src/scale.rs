@@ -22,7 +22,8 @@ pub struct RequestAutoscaler {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct DemandHistory {
-    /// Pairs of a time and the replicas needed then. Each entry is later and smaller than the previous one.
+    /// Pairs of a time and the replicas needed then. Times increase and replica counts decrease, so the first entry is
+    /// the peak.
     peaks: VecDeque<(u64, u32)>,
     /// The last observed number of replicas. `since_ms` is the time at which it changed.
     replicas: u32,

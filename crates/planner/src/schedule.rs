@@ -2,9 +2,12 @@
 //!
 //! Groups are processed by priority. A group is filtered once against all nodes. Each task then takes the best node,
 //! and only that node's score changes, so the cost is O(nodes + tasks × log nodes). A small group without placement
-//! preferences takes the least loaded nodes without ranking the others (`fast_path`). Later groups see earlier
-//! placements in the candidates; placements are applied to the pass's state only for groups that read other tasks from
-//! it. The fit rules are the same as in `apply`, but a placement may still be refused if the state has changed.
+//! preferences takes the least loaded nodes without ranking the others (`fast_path`).
+//!
+//! Placements are added to the *draft*, which holds the pass's changes and its speculative state. Later groups see
+//! earlier placements in the usage of the candidate nodes, so placements are applied to that state only for groups that
+//! read other tasks from it. The fit rules are the same as in `apply`, but a placement may still be refused if the
+//! state has changed.
 //!
 //! A task that does not fit first reserves capacity that is about to be released (`claim`), then preempts tasks of
 //! lower priority (`preempt`), and otherwise gets a pending reason (`messages`). If a task only lacks the service whose
@@ -32,7 +35,7 @@ use cluster_model::{NodeId, PlanStep, ServiceId, State, Task, TaskId, TaskSpec};
 use self::messages::PendingExplanation;
 use crate::budget::DisruptionBudgets;
 use crate::draft::PlanDraft;
-use crate::restart::delay::holds_back;
+use crate::restart::delay::delays_scheduling;
 use crate::{IdGenerator, PlanNote};
 
 use candidate::CandidateNode;
@@ -49,13 +52,13 @@ pub(crate) use claim::task_name;
 pub(crate) use inspect::{
     PlacementInspection, RankedNode, count_slot_failures, describe_misfit, inspect, inspect_with,
 };
-pub(crate) use messages::{ObstacleTally, bytes, cores};
+pub(crate) use messages::{ObstacleTally, format_bytes, format_cores};
 
 /// The results of one scheduler run, apart from the changes that it added to the draft.
 #[derive(Default)]
 pub(crate) struct SchedulerOutput {
     /// Services whose tasks were placed.
-    pub services: BTreeSet<ServiceId>,
+    pub placed_services: BTreeSet<ServiceId>,
     pub notes: Vec<PlanNote>,
     /// Some tasks were left for the next pass.
     pub truncated: bool,
@@ -82,7 +85,7 @@ impl<'a> TaskGroup<'a> {
     /// Returns whether the task is pinned to no node by a target or a volume, so that a result for it also holds for
     /// the group's other such tasks.
     fn is_unpinned(&self, task: &Task) -> bool {
-        task.extras.target.is_none() && !self.spec.uses_volumes()
+        task.extras.pinned_node.is_none() && !self.spec.uses_volumes()
     }
 
     fn incoming_task(&self) -> IncomingTask<'a> {
@@ -139,7 +142,7 @@ pub(crate) fn plan(
 fn group_pending_tasks(state: &State, now_ms: u64) -> (Vec<&Task>, Vec<TaskGroup<'_>>) {
     let waiting = state.unassigned_tasks().filter(|task| task.fills_slot());
     let (delayed, waiting): (Vec<&Task>, Vec<&Task>) =
-        waiting.partition(|task| holds_back(state, task, now_ms));
+        waiting.partition(|task| delays_scheduling(state, task, now_ms));
     let mut oldest: BTreeMap<ServiceId, u64> = BTreeMap::new();
     let mut groups: BTreeMap<(ServiceId, u32), Vec<&Task>> = BTreeMap::new();
     // Tasks that were created together are adjacent.
@@ -178,7 +181,7 @@ pub(crate) fn is_unschedulable(state: &State, task: &Task) -> bool {
         state.service(task.service).and_then(|service| service.placement_spec(task.revision));
     let Some(spec) = spec else { return true };
     let request = PlacementRequest { service: task.service, spec, task };
-    state.closed_volume(request).is_none()
+    state.unavailable_volume(request).is_none()
         && !state.nodes().any(|node| {
             fit::find_obstacle(state, node, request, NodeProjection::AFTER_STOPS).is_none()
         })
@@ -253,7 +256,7 @@ impl<'a> TaskPlacer<'a> {
             || self.view.uses_volume_objects(group.spec);
         // These groups depend on the current locations of other tasks.
         let reads_other_tasks = one_by_one || !placement.affinities.is_empty();
-        if reads_other_tasks || self.output.services.contains(&group.service) {
+        if reads_other_tasks || self.output.placed_services.contains(&group.service) {
             self.draft.apply_pending();
         }
         // Only the full list of candidates contains the capacity that is reserved for waiting tasks.
@@ -312,7 +315,7 @@ impl<'a> TaskPlacer<'a> {
     }
 
     fn assign(&mut self, group: &TaskGroup<'a>, task: &Task, node: NodeId) {
-        self.output.services.insert(group.service);
+        self.output.placed_services.insert(group.service);
         self.output.has_stale_reasons |= !self.output.notes.is_empty();
         self.draft.push(PlanStep::Assign { task: task.id, node });
     }
@@ -343,7 +346,7 @@ impl<'a> TaskPlacer<'a> {
         ranking: &mut NodeRanking<'a>,
     ) -> Option<usize> {
         // If the service has no ended tasks, neither has the slot.
-        let avoided = if ranking.has_history {
+        let avoided = if ranking.has_ended_tasks {
             history::avoided_nodes(self.draft.state(), task, self.now_ms)
         } else {
             AvoidedNodes::default()
@@ -352,7 +355,7 @@ impl<'a> TaskPlacer<'a> {
         for index in &slot_nodes {
             ranking.restore(*index, &self.nodes[*index]);
         }
-        let failing = std::mem::take(&mut ranking.failing);
+        let failing = std::mem::take(&mut ranking.failing_nodes);
         let (state, nodes) = (self.draft.state(), &self.nodes);
         let choose_node =
             |index: usize, last_resort: bool, AvoidedNodes { rejected, failed }: &AvoidedNodes| {
@@ -371,7 +374,7 @@ impl<'a> TaskPlacer<'a> {
         if found.is_none() && !(avoided.rejected.is_empty() && failing.is_empty()) {
             found = ranking.pop_best(&mut |index| choose_node(index, true, &avoided));
         }
-        ranking.failing = failing;
+        ranking.failing_nodes = failing;
         let index = found?.index();
         self.nodes[index].add_task(group.spec);
         ranking.record_placement(index, &self.nodes[index]);

@@ -25,7 +25,7 @@ pub(crate) struct StageView<'a> {
     pub state: &'a State,
     pub service: &'a Service,
     pub slots: &'a ServiceSlots<'a>,
-    pub storms: &'a StormGuard,
+    pub storm_guard: &'a StormGuard,
     pub now: PlanTime,
     /// A copy of `now.ms`, the cluster time.
     pub now_ms: u64,
@@ -38,14 +38,14 @@ impl<'a> StageView<'a> {
         state: &'a State,
         service: &'a Service,
         slots: &'a ServiceSlots<'a>,
-        storms: &'a StormGuard,
+        storm_guard: &'a StormGuard,
         now: PlanTime,
     ) -> Self {
         Self {
             state,
             service,
             slots,
-            storms,
+            storm_guard,
             now,
             now_ms: now.ms,
             rollout_progress: OnceCell::new(),
@@ -59,7 +59,7 @@ impl<'a> StageView<'a> {
 
     /// Returns the number of canaries. The result is 0 if the old and the new task would write the same data.
     pub fn canary_count(&self) -> u32 {
-        match self.service.canaries() {
+        match self.service.canary_count() {
             0 => 0,
             configured => {
                 if self.state.needs_single_writer(self.service) {
@@ -104,7 +104,9 @@ impl<'a> StageView<'a> {
 
     /// Returns the task's node if that is known to be down.
     pub fn down_node(&self, task: &Task) -> Option<&'a Node> {
-        task.node.filter(|node| self.state.is_down(*node)).and_then(|node| self.state.node(node))
+        task.node
+            .filter(|node| self.state.is_node_down(*node))
+            .and_then(|node| self.state.node(node))
     }
 
     /// Like [`Task::is_up`], but false if the task's node is down. Such a task fills its slot but does no useful work.
@@ -165,12 +167,12 @@ impl<'a> Slot<'a> {
 
     /// Returns the task that fills the slot. If two do, returns the old task.
     pub fn active_task(&self) -> Option<&'a Task> {
-        self.filling_tasks().find(|task| !self.is_filled_by(task.extras.beside))
+        self.filling_tasks().find(|task| !self.is_filled_by(task.extras.overlaps_with))
     }
 
     /// Returns the task that fills the slot alongside the active task, in order to replace it.
     pub fn replacement(&self) -> Option<&'a Task> {
-        self.filling_tasks().find(|task| self.is_filled_by(task.extras.beside))
+        self.filling_tasks().find(|task| self.is_filled_by(task.extras.overlaps_with))
     }
 
     fn filling_tasks(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
@@ -189,7 +191,8 @@ impl<'a> Slot<'a> {
     /// Returns a replacement that ended and has no successor yet.
     pub fn ended_replacement(&self) -> Option<&'a Task> {
         let active_id = self.active_task()?.id;
-        let replacements = self.ended_tasks().filter(|task| task.extras.beside == Some(active_id));
+        let replacements =
+            self.ended_tasks().filter(|task| task.extras.overlaps_with == Some(active_id));
         replacements
             .max_by_key(|task| task.creation_order())
             .filter(|_| self.replacement().is_none())
@@ -199,8 +202,9 @@ impl<'a> Slot<'a> {
     /// replacement ended, the old task represents the slot.
     pub fn active_or_ended_task(&self) -> Option<&'a Task> {
         self.active_task().or_else(|| {
-            let replaces_ended =
-                |task: &Task| self.ended_tasks().any(|other| task.extras.beside == Some(other.id));
+            let replaces_ended = |task: &Task| {
+                self.ended_tasks().any(|other| task.extras.overlaps_with == Some(other.id))
+            };
             self.ended_tasks()
                 .filter(|task| !replaces_ended(task))
                 .max_by_key(|task| task.creation_order())
@@ -226,11 +230,11 @@ impl<'a> Slot<'a> {
     }
 
     /// Returns whether a task other than `except` may be running.
-    pub fn any_alive(&self, except: Option<TaskId>) -> bool {
+    pub fn has_alive_task(&self, except: Option<TaskId>) -> bool {
         self.tasks().any(|task| Some(task.id) != except && task.holds_resources())
     }
 
-    pub fn newest(&self) -> Option<&'a Task> {
+    pub fn newest_task(&self) -> Option<&'a Task> {
         self.tasks().max_by_key(|task| task.creation_order())
     }
 }
@@ -256,11 +260,11 @@ pub(crate) struct StageSteps {
 /// The result of a stage.
 pub(crate) struct StageOutput {
     pub changes: Vec<PlanStep>,
-    pub slots: usize,
+    pub changed_slots: usize,
     pub truncated: bool,
     pub wake_at_ms: Option<u64>,
     pub notes: Vec<PlanNote>,
-    /// See [`StageSteps::depend_on_others`].
+    /// See [`StageSteps::replan_on_other_changes`].
     pub depends_on_others: bool,
 }
 
@@ -299,7 +303,7 @@ impl StageSteps {
     }
 
     /// Adds a change that has no dedicated method.
-    pub fn change(&mut self, change: PlanStep) {
+    pub fn add_change(&mut self, change: PlanStep) {
         self.changes.push(change);
     }
 
@@ -348,7 +352,7 @@ impl StageSteps {
 
     /// Requests another round for this service when any other service changes, because other services take and release
     /// capacity on nodes.
-    pub fn depend_on_others(&mut self) {
+    pub fn replan_on_other_changes(&mut self) {
         self.depends_on_others = true;
     }
 
@@ -357,20 +361,20 @@ impl StageSteps {
     pub fn finish(self, quota: usize, service: ServiceId, ids: &mut IdGenerator) -> StageOutput {
         let mut changes = self.changes;
         for (revision, tasks) in self.creations {
-            let base = ids.next_base(tasks.len() as u64);
+            let base = ids.allocate_range(tasks.len() as u64);
             changes.push(PlanStep::CreateTasks { service, revision, base, tasks });
         }
         for scheduled_at_ms in self.launches {
-            let child = ServiceId(ids.next_base(1).0);
+            let child = ServiceId(ids.allocate_range(1).0);
             changes.push(PlanStep::Launch { parent: service, child, scheduled_at_ms });
         }
         for (volume, part, epoch, to) in self.moves {
-            let ticket = ids.next_base(1).0;
+            let ticket = ids.allocate_range(1).0;
             changes.push(PlanStep::MovePart { volume, part, epoch, to, ticket });
         }
         StageOutput {
             changes,
-            slots: quota - self.quota,
+            changed_slots: quota - self.quota,
             truncated: self.truncated,
             wake_at_ms: self.wake_at_ms,
             notes: self.notes,

@@ -31,9 +31,9 @@ pub(crate) fn is_steady(state: &State, service: &Service, all_nodes_usable: bool
     let is_task_steady = |task: &Task| {
         let is_only_task = last_slot.replace(task.slot) != Some(task.slot);
         let should_run = task.desired == DesiredState::Running && !task.status.state.is_terminal();
-        let is_current = task.revision == service.revision && task.extras.beside.is_none();
+        let is_current = task.revision == service.revision && task.extras.overlaps_with.is_none();
         count += 1;
-        if !(is_only_task && should_run && is_current && task.extras.target.is_none())
+        if !(is_only_task && should_run && is_current && task.extras.pinned_node.is_none())
             || count > replicas
         {
             return false;
@@ -41,13 +41,14 @@ pub(crate) fn is_steady(state: &State, service: &Service, all_nodes_usable: bool
         let Some(node) = task.node.filter(|_| !(all_nodes_usable && is_unconstrained)) else {
             return true;
         };
-        let stays = |node: &Node| is_usable(node) && service.may_stay(task.revision, node);
+        let stays = |node: &Node| is_usable(node) && service.task_may_stay_on(task.revision, node);
         state.node(node).is_some_and(stays)
     };
     if !state.tasks_of_service(service.id).all(is_task_steady) || count != replicas {
         return false;
     }
-    // Most services have no volumes, so the following per-task checks are lazy.
+    // The remaining checks concern volumes. They are closures, so that the many services without volumes never run
+    // them.
     let has_unbound =
         || state.tasks_of_service(service.id).any(|task| state.has_unbound_volume(task));
     // A task without a node may be waiting for its data to move.

@@ -94,9 +94,9 @@ impl StormGuard {
     }
 
     /// Returns the storm that prevents the replacement of an unreachable node's tasks, if there is one.
-    pub fn hold_for(&self, node: &Node) -> Option<StormHold<'_>> {
+    pub fn blocking_storm(&self, node: &Node) -> Option<StormHold<'_>> {
         let zones = self.zones.get_or_init(|| storm_zones(&self.state, self.now_ms));
-        if zones.is_empty() || !is_in_service(node) {
+        if zones.is_empty() || !counts_for_storms(node) {
             return None;
         }
         let (name, zone) = zones.get_key_value(node_zone(node))?;
@@ -106,7 +106,7 @@ impl StormGuard {
 
 fn storm_zones(state: &State, now_ms: u64) -> BTreeMap<String, ZoneStorm> {
     let mut zones: BTreeMap<&str, Vec<&Node>> = BTreeMap::new();
-    for node in state.nodes().filter(|node| is_in_service(node)) {
+    for node in state.nodes().filter(|node| counts_for_storms(node)) {
         zones.entry(node_zone(node)).or_default().push(node);
     }
     let stormy = zones
@@ -153,7 +153,7 @@ impl ZoneStorm {
 
 /// Returns whether the node counts for storm detection. An operator took drained nodes out of service, and unknown
 /// nodes never were in service.
-pub(crate) fn is_in_service(node: &Node) -> bool {
+pub(crate) fn counts_for_storms(node: &Node) -> bool {
     node.spec.availability != NodeAvailability::Drain && node.state != NodeState::Unknown
 }
 

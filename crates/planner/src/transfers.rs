@@ -5,9 +5,8 @@
 //! *ticket* is the id of one transfer.
 //!
 //! No data is copied while a node is down, but the connection between the workers may take a quarter of an hour to time
-//! out. A move cannot start with such a node, so it does not continue with one either: the data stays on its home, and
-//! a drain retries, with another destination if necessary. An import into the cluster keeps waiting, because it
-//! involves only one node.
+//! out. The move is therefore failed at once: the data stays on its home, and a drain retries, with another destination
+//! if necessary. An import into the cluster keeps waiting, because it involves only one node.
 
 mod atomic_move;
 
@@ -27,7 +26,7 @@ pub use atomic_move::{companion_parts, outcomes_to_record};
 pub fn fail_stranded_moves(state: &State, now_ms: u64) -> Vec<Command> {
     let mut copied: BTreeMap<NodeId, Vec<TransferReport>> = BTreeMap::new();
     for (.., part, transfer) in state.transfers().filter(|(.., to)| to.source.is_none()) {
-        let down = [transfer.to, part.home].into_iter().find(|node| state.is_down(*node));
+        let down = [transfer.to, part.home].into_iter().find(|node| state.is_node_down(*node));
         let Some(node) = down.and_then(|down| state.node(down)) else { continue };
         let error = Some(format!("node {} went down before all of it was copied", node.name));
         let (ticket, last) = (transfer.ticket, transfer.closed);
@@ -43,7 +42,7 @@ pub fn fail_stranded_moves(state: &State, now_ms: u64) -> Vec<Command> {
 }
 
 /// Returns the reason why the tasks that use a part could not run on its destination, or `None` if they can.
-pub fn destination_misfit(
+pub fn destination_obstacle(
     state: &State,
     volume: &str,
     part: PartName,
@@ -56,7 +55,7 @@ pub fn destination_misfit(
         return Some(format!("{} cannot use btrfs, which this data needs", node.name));
     }
     let mut incoming = Vec::new();
-    for task in state.tasks_following_part(stored, to) {
+    for task in state.tasks_to_move_with_part(stored, to) {
         let service = state.service(task.service);
         let Some(spec) = service.and_then(|service| service.placement_spec(task.revision)) else {
             continue;

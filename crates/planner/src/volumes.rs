@@ -57,7 +57,8 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
         // The destination of a failed move is used again only if no other node fits.
         let failures = parts.iter().filter_map(|(.., part)| part.trouble.as_ref());
         let mut tried: Vec<NodeId> = failures.map(|failure| failure.to).collect();
-        // The state without these parts does not show that they are on btrfs if their volume no longer requires it.
+        // Exclude the nodes that cannot store btrfs parts. The scheduler may not do so, because it sees the state
+        // without these parts, and their volume may no longer require btrfs.
         let is_btrfs = parts.iter().any(|(.., part)| part.is_btrfs());
         let nodes = view.state.nodes().take_while(|_| is_btrfs);
         let incapable = nodes.filter(|node| {
@@ -68,11 +69,14 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
         let inspection = schedule::inspect_with(&unbound, task, incoming, &tried, view.now_ms);
         // The node of a second copy is preferred, because it lacks only the latest writes.
         let second = parts.iter().find_map(|(.., part)| part.second.as_ref()).map(|copy| copy.node);
-        let suitable =
-            inspection.iter().flat_map(|inspection| &inspection.tally.suitable).map(|node| node.id);
+        let suitable = inspection
+            .iter()
+            .flat_map(|inspection| &inspection.tally.suitable_nodes)
+            .map(|node| node.id);
         let second = suitable.into_iter().find(|id| Some(*id) == second && !tried.contains(id));
-        let to = second
-            .or(inspection.and_then(|inspection| inspection.best_other).map(|next| next.node.id));
+        let to = second.or(inspection
+            .and_then(|inspection| inspection.best_other_node)
+            .map(|next| next.node.id));
         let Some(to) = to.filter(|to| !incapable.contains(to)) else {
             no_destination.insert(slot_key);
             continue;
@@ -92,7 +96,7 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
 fn tasks_following_data(state: &State) -> Vec<(NodeId, IncomingTask<'_>)> {
     let mut incoming = Vec::new();
     for (.., part, transfer) in state.transfers().filter(|(.., to)| to.source.is_none()) {
-        for task in state.tasks_following_part(part, transfer.to) {
+        for task in state.tasks_to_move_with_part(part, transfer.to) {
             let service = state.service(task.service);
             let spec = service.and_then(|service| service.placement_spec(task.revision));
             incoming.extend(
@@ -120,7 +124,7 @@ fn bind_plain_volumes(view: &StageView<'_>, steps: &mut StageSteps) {
         if !steps.take_quota() {
             return;
         }
-        steps.change(PlanStep::BindVolumes { task: task.id });
+        steps.add_change(PlanStep::BindVolumes { task: task.id });
     }
 }
 
@@ -166,8 +170,9 @@ fn parts_to_move<'a>(
     parts
 }
 
-/// Returns the task's movable parts: the parts that it uses or, if it has none yet, the parts that it will get. The two
-/// can differ, because a slot may have started with another slot's part and would get its own by now.
+/// Returns the task's movable parts: the parts that it uses or, if it has none yet, the parts that it will get. The
+/// parts in use take precedence, because a task may have started with another slot's part, whereas a new task would get
+/// its slot's own part.
 pub(crate) fn movable_parts<'a>(
     state: &'a State,
     service: &'a Service,

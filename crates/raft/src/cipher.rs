@@ -1,14 +1,17 @@
 //! Encryption at rest for a manager's files: data keys, per-file keys and authenticated encryption.
 //!
 //! Every file has its own key, derived with HKDF-SHA256 from a data key and 32 random bytes in the file's header, so no
-//! nonce is ever shared between files. In a log segment each record gets a random 96-bit nonce, because a truncated
-//! tail is rewritten at the same offset. A segment has far fewer than 2^20 records, so the probability of a collision
-//! is below 2^-56. In a snapshot, which is written once, the nonce is the block number. Each ciphertext is bound to its
-//! location (segment and offset, or block number), so it cannot be moved.
+//! nonce is ever shared between files. Each ciphertext is bound to its location (segment and offset, or block number),
+//! so it cannot be moved.
+//!
+//! In a log segment each record gets a random 96-bit nonce: a truncated tail is rewritten at the same offset, so a
+//! nonce derived from the offset would be reused. A segment has far fewer than 2^20 records, so the probability of a
+//! collision is below 2^-56. In a snapshot, which is written once, the nonce is the block number.
 //!
 //! This module does no file I/O. `cluster_manager` stores the data keys.
 //!
-//! Counter nonces in the log would have to survive torn writes, and AES-GCM-SIV would need a second crypto provider.
+//! Rejected alternatives for the log: a nonce counter could repeat unless it survived torn writes, and AES-GCM-SIV,
+//! which tolerates repeated nonces, would need a second crypto provider.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -57,7 +60,7 @@ impl DataKey {
     }
 
     /// Returns the secret bytes. The caller is responsible for protecting them.
-    pub fn expose(&self) -> &[u8; DATA_KEY_LEN] {
+    pub fn expose_secret(&self) -> &[u8; DATA_KEY_LEN] {
         &self.secret
     }
 }
@@ -119,30 +122,38 @@ impl KeyType for KeyLen {
     }
 }
 
-fn derive_key(data_key: &DataKey, salt: &[u8; SALT_LEN], purpose: &[&[u8]]) -> Option<LessSafeKey> {
+fn derive_key(
+    data_key: &DataKey,
+    salt: &[u8; SALT_LEN],
+    key_context: &[&[u8]],
+) -> Option<LessSafeKey> {
     let mut secret = [0; DATA_KEY_LEN];
     let prk = Salt::new(HKDF_SHA256, salt).extract(&data_key.secret);
-    prk.expand(purpose, KeyLen).and_then(|okm| okm.fill(&mut secret)).ok()?;
+    prk.expand(key_context, KeyLen).and_then(|okm| okm.fill(&mut secret)).ok()?;
     UnboundKey::new(&AES_256_GCM, &secret).ok().map(LessSafeKey::new)
 }
 
 /// Encrypts a small value under a reusable secret. The output is `salt | nonce | ciphertext | tag`.
-pub fn seal_small(secret: &[u8; DATA_KEY_LEN], purpose: &[u8], bytes: &[u8]) -> Vec<u8> {
+pub fn seal_small(secret: &[u8; DATA_KEY_LEN], key_context: &[u8], bytes: &[u8]) -> Vec<u8> {
     let keys = Keyring::new(DataKey::new(1, *secret), Vec::new());
     let mut out = Vec::new();
     // Key derivation cannot fail for this length. If it did, the empty output would fail to decrypt.
-    if let Some(cipher) = FileCipher::create(&keys, &[purpose]) {
+    if let Some(cipher) = FileCipher::create(&keys, &[key_context]) {
         out.extend_from_slice(&cipher.salt);
-        cipher.seal(purpose, &mut out, |out| out.extend_from_slice(bytes));
+        cipher.seal(key_context, &mut out, |out| out.extend_from_slice(bytes));
     }
     out
 }
 
-/// Decrypts the output of `seal_small`. Returns `None` if the secret or the purpose differs.
-pub fn unseal_small(secret: &[u8; DATA_KEY_LEN], purpose: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+/// Decrypts the output of `seal_small`. Returns `None` if the secret or the HKDF context differs.
+pub fn unseal_small(
+    secret: &[u8; DATA_KEY_LEN],
+    key_context: &[u8],
+    sealed: &[u8],
+) -> Option<Vec<u8>> {
     let (salt, rest) = sealed.split_first_chunk::<SALT_LEN>()?;
-    let key = derive_key(&DataKey::new(1, *secret), salt, &[purpose])?;
-    FileCipher { key_id: 1, salt: *salt, key }.unseal(purpose, rest)
+    let key = derive_key(&DataKey::new(1, *secret), salt, &[key_context])?;
+    FileCipher { key_id: 1, salt: *salt, key }.unseal(key_context, rest)
 }
 
 /// The reason why a file's key cannot be derived from its key block.
@@ -157,12 +168,13 @@ pub(crate) enum KeyBlockError {
 }
 
 impl FileCipher {
-    /// Derives the key for a new file. `purpose` separates the keys of different file types and owners.
-    pub(crate) fn create(keys: &Keyring, purpose: &[&[u8]]) -> Option<Self> {
+    /// Derives the key for a new file. `key_context` is the HKDF context, which separates the keys of different file
+    /// types and owners.
+    pub(crate) fn create(keys: &Keyring, key_context: &[&[u8]]) -> Option<Self> {
         let data_key = keys.current();
         let mut salt = [0; SALT_LEN];
         rand::rng().fill_bytes(&mut salt);
-        let key = derive_key(&data_key, &salt, purpose)?;
+        let key = derive_key(&data_key, &salt, key_context)?;
         Some(Self { key_id: data_key.id, salt, key })
     }
 
@@ -187,7 +199,7 @@ impl FileCipher {
     /// Derives the file's key from the key block and verifies that the block authenticates `header`.
     pub(crate) fn open(
         keys: Option<&Keyring>,
-        purpose: &[&[u8]],
+        key_context: &[&[u8]],
         header: &[u8],
         block: &[u8; KEY_BLOCK_LEN],
     ) -> Result<Self, KeyBlockError> {
@@ -200,7 +212,7 @@ impl FileCipher {
         let key_id = u64::from_le_bytes(id);
         let data_key =
             keys.and_then(|keys| keys.find(key_id)).ok_or(KeyBlockError::MissingKey(key_id))?;
-        let key = derive_key(&data_key, &salt, purpose).ok_or(KeyBlockError::HeaderMismatch)?;
+        let key = derive_key(&data_key, &salt, key_context).ok_or(KeyBlockError::HeaderMismatch)?;
         let cipher = Self { key_id, salt, key };
         let aad = [header, &block[..9 + SALT_LEN]].concat();
         match cipher.unseal(&aad, &block[9 + SALT_LEN..]) {
@@ -265,7 +277,8 @@ impl FileCipher {
     }
 }
 
-/// Returns the nonce of a block. The header's nonce is random, so a collision is as unlikely as guessing a nonce.
+/// Returns the nonce of a block. The same key also authenticates the file's header, with a random nonce, which is very
+/// unlikely to equal the nonce of a block.
 fn block_nonce(number: u64) -> [u8; NONCE_LEN] {
     let mut nonce = [0; NONCE_LEN];
     nonce[..8].copy_from_slice(&number.to_le_bytes());

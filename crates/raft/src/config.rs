@@ -24,15 +24,16 @@ pub struct RaftConfig {
     /// The id of the cluster. Files of another cluster are rejected.
     pub cluster_id: ClusterId,
     /// The address at which other managers reach this manager.
-    pub advertise: String,
+    pub advertise_address: String,
     /// Intervals and timeouts.
     pub timing: RaftTiming,
     /// Segment and cache sizes of the log.
     pub log: LogSettings,
-    /// Number of entries between snapshots. Each manager adds up to a quarter, to stagger the snapshots.
+    /// Number of entries between snapshots. Each manager raises it by up to 25% of jitter, so that the managers do not
+    /// all write their snapshots at once.
     pub snapshot_entries: u64,
-    /// Number of command bytes that trigger a snapshot even after few entries. A plan for thousands of tasks is a
-    /// single entry.
+    /// Number of command bytes that trigger a snapshot. The entry count alone is not enough, because one entry can be
+    /// large: a plan for thousands of tasks is a single entry.
     pub snapshot_bytes: u64,
     /// Number of entries retained after a snapshot has covered them, for followers that lag slightly.
     pub keep_entries: u64,
@@ -64,7 +65,7 @@ impl RaftConfig {
             dir,
             node_id,
             cluster_id,
-            advertise,
+            advertise_address: advertise,
             timing: RaftTiming::default().slowed_down(test_slowdown()),
             log: LogSettings::default(),
             snapshot_entries: 8_000,
@@ -86,7 +87,7 @@ impl RaftConfig {
 #[derive(Debug, Clone, Copy)]
 pub struct RaftTiming {
     /// Interval between the leader's heartbeats.
-    pub heartbeat: Duration,
+    pub heartbeat_interval: Duration,
     /// Minimum election timeout: the time without contact to the leader after which a follower starts an election.
     pub election_min: Duration,
     /// Maximum election timeout, and the duration of a leader's lease.
@@ -97,8 +98,8 @@ pub struct RaftTiming {
     pub quorum_timeout: Duration,
     /// Maximum time for a new manager to replicate the log.
     pub catch_up_timeout: Duration,
-    /// Time that a starting manager waits, from its first contact with a peer, for the peers to report its last known
-    /// log position.
+    /// Timeout of the start-up check that this manager's log was not restored from an old copy (see
+    /// `rollback_detection`). It starts at the first contact with a peer.
     pub rollback_check_timeout: Duration,
     /// Delay before a failed snapshot is retried.
     pub snapshot_retry_delay: Duration,
@@ -107,7 +108,7 @@ pub struct RaftTiming {
 impl Default for RaftTiming {
     fn default() -> Self {
         Self {
-            heartbeat: Duration::from_millis(100),
+            heartbeat_interval: Duration::from_millis(100),
             election_min: Duration::from_millis(250),
             election_max: Duration::from_millis(400),
             propose_timeout: Duration::from_secs(10),
@@ -122,7 +123,7 @@ impl Default for RaftTiming {
 impl RaftTiming {
     pub(crate) fn slowed_down(self, factor: u32) -> Self {
         Self {
-            heartbeat: self.heartbeat * factor,
+            heartbeat_interval: self.heartbeat_interval * factor,
             election_min: self.election_min * factor,
             election_max: self.election_max * factor,
             propose_timeout: self.propose_timeout * factor,
@@ -134,9 +135,11 @@ impl RaftTiming {
     }
 }
 
-/// Returns the factor by which test labs lengthen timeouts on an emulated host, where several managers would otherwise
-/// hold elections constantly. Release builds ignore it, because the workers' lease must grow with the election timeout:
-/// a deposed leader renews leases until it notices that it has lost its quorum.
+/// Returns the factor by which tests lengthen timeouts on a slow, emulated host, where managers would otherwise hold
+/// elections constantly.
+///
+/// Release builds ignore the factor. A deposed leader renews the workers' leases until it notices that it has lost its
+/// quorum, so a longer election timeout would also require longer leases.
 fn test_slowdown() -> u32 {
     cluster_daemon::test_slowdown_from("CLUSTER_TEST_RAFT_SLOWDOWN")
 }
@@ -149,7 +152,7 @@ impl RaftConfig {
     pub(crate) fn to_openraft(&self) -> Result<openraft::Config, openraft::ConfigError> {
         openraft::Config {
             cluster_name: self.cluster_id.to_string(),
-            heartbeat_interval: millis(self.timing.heartbeat),
+            heartbeat_interval: millis(self.timing.heartbeat_interval),
             election_timeout_min: millis(self.timing.election_min),
             election_timeout_max: millis(self.timing.election_max),
             // With pre-vote, a manager that was merely slow does not depose a working leader.

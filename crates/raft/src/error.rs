@@ -43,7 +43,7 @@ pub enum StorageError {
     },
     /// A required log segment does not exist.
     #[error("{} is missing, and later parts of the log exist", path.display())]
-    Missing {
+    MissingSegment {
         /// The missing file.
         path: PathBuf,
     },
@@ -110,7 +110,7 @@ pub enum StorageError {
     },
     /// Another process has locked the directory.
     #[error("{} is in use by another process; one data folder serves one manager", path.display())]
-    InUse {
+    DirLocked {
         /// The lock file.
         path: PathBuf,
     },

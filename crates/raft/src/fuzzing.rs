@@ -1,7 +1,8 @@
 //! Entry points for fuzz targets: the decoders of bytes that come from a disk or from another manager.
 //!
-//! Checksums stop a fuzzer, but not an attacker or a bug, so each entry point also reaches the code behind them. The
-//! module exists only with the feature `fuzzing` and is not part of a manager.
+//! Random input almost never has a valid checksum, so a fuzzer alone would not reach the parsers behind the checksums,
+//! although an attacker or a bug can. The entry points can therefore supply valid checksums. The module exists only
+//! with the feature `fuzzing` and is not part of a manager.
 
 use std::io;
 use std::path::Path;
@@ -160,7 +161,7 @@ fn check_round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
 /// and that a snapshot preserves the whole state.
 pub fn commands(encoded: &[&[u8]]) -> State {
     let mut state = State::default();
-    let mut twin = State::default();
+    let mut replica_state = State::default();
     for (index, bytes) in (1..).zip(encoded) {
         let Ok(command) = format::decode_command(bytes) else { continue };
         let before = state.clone();
@@ -168,10 +169,10 @@ pub fn commands(encoded: &[&[u8]]) -> State {
         if outcome.reply.is_err() {
             assert!(state == before, "a refused command changed something: {command:?}");
         }
-        let twin_outcome = apply_entry(&mut twin, index, &command);
-        assert_eq!(outcome, twin_outcome, "apply is not deterministic: {command:?}");
+        let replica_outcome = apply_entry(&mut replica_state, index, &command);
+        assert_eq!(outcome, replica_outcome, "apply is not deterministic: {command:?}");
     }
-    assert!(state == twin, "equal commands produce different states");
+    assert!(state == replica_state, "equal commands produce different states");
     assert!(round_trip(&state) == state, "a snapshot loses part of the state");
     state
 }

@@ -27,7 +27,7 @@ use super::log::{
     DoneCallback, EntryKind, LogEntry, LogOwner, LogPosition, LogSettings, RaftLog, StoredVote,
 };
 use super::snapshot::SnapshotStore;
-use super::tests::fixture::meta_at;
+use super::tests::fixture::snapshot_meta_at;
 use super::types::Membership;
 
 /// The segment and offset for which the golden records are encoded.
@@ -93,8 +93,8 @@ fn encoded_samples(version: ClusterVersion) -> Vec<(String, Envelope, Vec<u8>)> 
     samples::commands().into_iter().map(encode).collect()
 }
 
-/// The first byte of a golden line is the number of the oldest command set (version of the command format) that
-/// contains the command. This release always writes 11, the number of 0.3.0, so the comparison replaces that byte.
+/// The first byte of an encoded command is its format version. A golden line has the oldest version that contains the
+/// command, whereas this release always writes 11, the version of 0.3.0. The comparison therefore replaces that byte.
 #[test]
 fn commands_of_0_3_0_are_read_and_written_unchanged() {
     let mut samples = encoded_samples(ClusterVersion::V0_3);
@@ -152,7 +152,7 @@ fn every_command_variant_has_a_sample() {
 
 #[test]
 fn membership_and_snapshot_meta_match_golden_bytes() {
-    let meta = meta_at(3, 41);
+    let meta = snapshot_meta_at(3, 41);
     let members = meta.last_membership.membership().clone();
     let current = [
         ("members".to_owned(), codec::encode(&members).unwrap().to_vec()),
@@ -174,7 +174,7 @@ fn membership_and_snapshot_meta_match_golden_bytes() {
 fn applied_state_matches_golden_bytes() {
     let states = [
         samples::state(),
-        samples::newer_state(),
+        samples::state_with_options(),
         samples::networked_state(),
         samples::volumes::state(),
         samples::users::state(),
@@ -184,39 +184,43 @@ fn applied_state_matches_golden_bytes() {
         samples::monitoring::state(),
     ];
     let name = |format| if format == 1 { "state".to_owned() } else { format!("state-{format}") };
-    let current: Vec<_> =
-        (1..).zip(&states).map(|(format, state)| (name(format), encode(state))).collect();
+    let current: Vec<_> = (1..)
+        .zip(&states)
+        .map(|(format, state)| (name(format), encode_state_bytes(state)))
+        .collect();
     let old = load_golden("state.hex", &current);
-    let raised = states.clone().map(|mut state| {
+    let upgraded = states.clone().map(|mut state| {
         let raise = Envelope { version: ClusterVersion::V0_4, ..Command::RaiseVersion.into() };
         cluster_model::apply_entry(&mut state, u64::MAX, &raise).reply.unwrap();
         state
     });
-    let by_name: Vec<_> =
-        (1..).zip(&raised).map(|(format, state)| (name(format), encode(state))).collect();
-    let new = load_golden("state-13.hex", &by_name);
+    let named_field_bytes: Vec<_> = (1..)
+        .zip(&upgraded)
+        .map(|(format, state)| (name(format), encode_state_bytes(state)))
+        .collect();
+    let new = load_golden("state-13.hex", &named_field_bytes);
     let decode = |mut bytes: &[u8]| format::decode_state(&mut bytes).unwrap();
-    for (((name, applied), format), raised) in current.iter().zip(1u8..).zip(&raised) {
+    for (((name, applied), format), upgraded) in current.iter().zip(1u8..).zip(&upgraded) {
         let bytes = &old[name];
         assert_eq!(bytes.first(), Some(&format), "{name} claims another format");
         let read = decode(bytes);
-        // This release writes only the newest formats of 0.2.0 and 0.3.0.
+        // This release writes only state format 4 (of 0.2.0) and 9 (of 0.3.0), so the expected format byte is replaced.
         let bytes = [&[if format <= 4 { 4 } else { 9 }], &bytes[1..]].concat();
-        assert_eq!(hex(&encode(&read)), hex(&bytes), "{name} is encoded differently");
+        assert_eq!(hex(&encode_state_bytes(&read)), hex(&bytes), "{name} is encoded differently");
         assert_eq!(hex(applied), hex(&bytes), "apply produces a different {name}");
         assert!(
             read == states[usize::from(format) - 1],
             "{name} decodes to a different state than apply produces"
         );
-        assert!(decode(&new[name]) == *raised, "{name} of 0.4.0 decodes to a different state");
+        assert!(decode(&new[name]) == *upgraded, "{name} of 0.4.0 decodes to a different state");
         assert!(
-            decode(&encode(raised)) == *raised,
+            decode(&encode_state_bytes(upgraded)) == *upgraded,
             "{name} loses data when it is stored by field name"
         );
     }
 }
 
-fn encode(state: &State) -> Vec<u8> {
+fn encode_state_bytes(state: &State) -> Vec<u8> {
     let mut bytes = Vec::new();
     format::encode_state(state, &mut bytes).unwrap();
     bytes
@@ -233,7 +237,7 @@ fn golden_snapshot_file_is_readable() {
     let state = samples::state();
     let disk = SimDisk::default();
     let store = SnapshotStore::open(Arc::new(disk.clone()), dir, 7).unwrap();
-    let file = store.write(&meta_at(3, 41), &state).unwrap();
+    let file = store.write(&snapshot_meta_at(3, 41), &state).unwrap();
     let current = [("snapshot".to_owned(), disk.bytes(&file.path))];
     // Compression may differ from release to release; the file must only be readable.
     let golden = load_golden("snapshot.hex", &current);
@@ -241,9 +245,9 @@ fn golden_snapshot_file_is_readable() {
     write_file(&disk, &file.path, &golden["snapshot"]);
     let store = SnapshotStore::open(Arc::new(disk), dir, 7).unwrap();
     let (meta, file) = store.current().unwrap();
-    assert_eq!(meta, meta_at(3, 41));
+    assert_eq!(meta, snapshot_meta_at(3, 41));
     let (_, read) = store.read(&file).unwrap();
-    assert_eq!(encode(&read), encode(&state));
+    assert_eq!(encode_state_bytes(&read), encode_state_bytes(&state));
 }
 
 fn write_file(disk: &SimDisk, path: &Path, bytes: &[u8]) {
@@ -325,7 +329,7 @@ fn encrypted_golden_files_are_readable() {
         let disk = Arc::new(disk.clone());
         SnapshotStore::open_with(disk, dir, 7, Some(golden_keys())).unwrap()
     };
-    let file = open_store(&disk).write(&meta_at(3, 41), &state).unwrap();
+    let file = open_store(&disk).write(&snapshot_meta_at(3, 41), &state).unwrap();
     let snapshot = disk.bytes(&file.path);
     let current = [("segment".to_owned(), segment), ("snapshot".to_owned(), snapshot)];
     let golden = load_golden("encrypted.hex", &current);
@@ -341,9 +345,9 @@ fn encrypted_golden_files_are_readable() {
     thread.join();
     let store = open_store(&disk);
     let (meta, file) = store.current().unwrap();
-    assert_eq!(meta, meta_at(3, 41));
+    assert_eq!(meta, snapshot_meta_at(3, 41));
     let (_, read) = store.read(&file).unwrap();
-    assert_eq!(encode(&read), encode(&state));
+    assert_eq!(encode_state_bytes(&read), encode_state_bytes(&state));
 }
 
 const OWNER: LogOwner = LogOwner { cluster_id: 7, node_id: 1 };

@@ -1,9 +1,11 @@
 //! Serializes membership changes and finishes interrupted changes.
 //!
 //! A change of voters has two steps. Between them the group is in joint consensus: it needs a quorum of both the old
-//! and the new voters. If the client or the leader disappears after the first step, the group tolerates fewer failures
-//! than its operators expect. *Guarantees:* any leader commits the second step. A change runs in its own task, which
-//! terminates by itself, so a client that disconnects does not cancel it.
+//! and the new voters. If the client or the leader disappears after the first step, the group stays in joint consensus
+//! and tolerates fewer failures than its operators expect.
+//!
+//! *Guarantees:* whichever manager is the leader commits the second step. A change runs in its own task, which
+//! terminates by itself, so a client that disconnects does not cancel the change.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -41,7 +43,7 @@ pub(super) async fn finish_joint_changes(raft: Raft, node: Weak<RaftNodeInner>) 
         if unfinished {
             let Some(node) = node.upgrade().map(RaftNode::from) else { return };
             // The loop retries as long as this manager is the leader.
-            if let Err(error) = node.finish_change().await {
+            if let Err(error) = node.finish_joint_change().await {
                 tracing::debug!(%error, "failed to leave joint consensus; retrying");
             }
             drop(node);
@@ -83,7 +85,7 @@ impl From<AttemptError> for MembersError {
 
 impl RaftNode {
     /// Finishes an interrupted change of voters, as the leader. Removed voters remain learners.
-    pub async fn finish_change(&self) -> Result<(), MembersError> {
+    pub async fn finish_joint_change(&self) -> Result<(), MembersError> {
         Ok(self.leave_joint_config().await?)
     }
 
@@ -102,19 +104,19 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Commits one membership change, after waiting for changes in progress. With `retain`, removed voters remain
-    /// learners.
+    /// Commits one membership change, after waiting for changes in progress. With `keep_as_learners`, removed voters
+    /// remain learners.
     pub(super) async fn change_membership(
         &self,
         change: MembershipChange,
-        retain: bool,
+        keep_as_learners: bool,
         timeout: Duration,
     ) -> Result<u64, AttemptError> {
         let node = self.clone();
         let future = async move {
             let deadline = Instant::now() + timeout;
             let _guard = node.lock_membership(deadline).await?;
-            node.commit_membership_change(change, retain, deadline).await
+            node.commit_membership_change(change, keep_as_learners, deadline).await
         };
         let runtime = self.runtime_handle().unwrap_or_else(Handle::current);
         let result = runtime.spawn(future).await;
@@ -132,11 +134,11 @@ impl RaftNode {
     async fn commit_membership_change(
         &self,
         change: MembershipChange,
-        retain: bool,
+        keep_as_learners: bool,
         deadline: Instant,
     ) -> Result<u64, AttemptError> {
         loop {
-            let future = self.raft().change_membership(change.clone(), retain);
+            let future = self.raft().change_membership(change.clone(), keep_as_learners);
             let error = match tokio::time::timeout_at(deadline, future).await {
                 Ok(Ok(response)) => return Ok(response.log_id.index),
                 Ok(Err(error)) => error,

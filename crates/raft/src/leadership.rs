@@ -21,7 +21,7 @@ pub struct LeadershipState {
     /// The leader and its address, if one is known.
     pub leader: Option<(NodeId, String)>,
     /// Whether this manager is the leader, has a quorum, and has applied every entry of earlier terms. Only then may it
-    /// plan.
+    /// run the planners, such as the scheduler.
     pub this_node_leads_and_caught_up: bool,
 }
 
@@ -41,11 +41,11 @@ fn current_leadership(metrics: &Metrics, quorum_timeout: Duration) -> Leadership
     let is_only_voter = metrics.membership_config.voter_ids().count() == 1;
     let has_quorum = is_only_voter
         || metrics.last_quorum_acked.is_none_or(|acked_at| acked_at.elapsed() < quorum_timeout);
-    let leads = metrics.current_leader == Some(metrics.id) && metrics.running_state.is_ok();
+    let is_leader = metrics.current_leader == Some(metrics.id) && metrics.running_state.is_ok();
     LeadershipState {
         term: metrics.current_term,
         leader: current_leader(metrics),
-        this_node_leads_and_caught_up: leads && is_caught_up(metrics) && has_quorum,
+        this_node_leads_and_caught_up: is_leader && is_caught_up(metrics) && has_quorum,
     }
 }
 

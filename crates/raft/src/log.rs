@@ -79,14 +79,14 @@ struct LogFiles {
 }
 
 impl LogFiles {
-    /// Creates a segment that is large enough for a record of `needed` bytes.
+    /// Creates a segment that is large enough for a record of `record_bytes` bytes.
     fn create_segment(
         &self,
         number: u64,
-        needed: u64,
+        record_bytes: u64,
         checkpoint: &SegmentCheckpoint,
     ) -> Result<Segment, StorageError> {
-        let capacity = self.settings.segment_bytes.max(segment::FIRST_RECORD_OFFSET + needed);
+        let capacity = self.settings.segment_bytes.max(segment::FIRST_RECORD_OFFSET + record_bytes);
         let keys = self.keys.as_ref();
         Segment::create(&*self.disk, &self.dir, self.owner, number, capacity, checkpoint, keys)
     }
@@ -181,7 +181,7 @@ impl RaftLog {
     }
 
     /// Returns a receiver that gets the reason when the log fails permanently.
-    pub(crate) fn failure(&self) -> watch::Receiver<Option<String>> {
+    pub(crate) fn subscribe_failure(&self) -> watch::Receiver<Option<String>> {
         self.shared.failure.subscribe()
     }
 
@@ -236,6 +236,7 @@ impl RaftLog {
         done: DoneCallback,
     ) -> Result<(), StorageError> {
         self.shared.index().checkpoint.vote = Some(vote);
+        // A `Mutant` is a deliberate bug that only tests can enable. This one acknowledges the vote without storing it.
         if is(Mutant::ForgottenVote) {
             done(Ok(()));
             return Ok(());
@@ -267,13 +268,13 @@ impl RaftLog {
 
     /// Returns the last known commit position, capped at the end of this log.
     pub(crate) fn committed(&self) -> Option<LogPosition> {
-        let (_, last) = self.bounds();
+        let (_, last) = self.purged_and_last();
         // The marker can be written before the entries that it covers, if other managers committed them first.
         self.shared.index().checkpoint.committed.min(last)
     }
 
     /// Returns the last purged position and the last position of the log.
-    pub(crate) fn bounds(&self) -> (Option<LogPosition>, Option<LogPosition>) {
+    pub(crate) fn purged_and_last(&self) -> (Option<LogPosition>, Option<LogPosition>) {
         let index = self.shared.index();
         let purged = index.checkpoint.purged;
         let last = index

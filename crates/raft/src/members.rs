@@ -29,7 +29,7 @@ pub struct RaftMember {
     pub voter: bool,
     /// The last log index that the manager is known to have. Only the leader knows this for other managers; every
     /// manager knows its own.
-    pub matched: Option<u64>,
+    pub matched_index: Option<u64>,
 }
 
 impl RaftNode {
@@ -50,7 +50,7 @@ impl RaftNode {
                 id: NodeId(*id),
                 address: node.addr.clone(),
                 voter: voters.contains(id),
-                matched: matched(id),
+                matched_index: matched(id),
             })
             .collect()
     }
@@ -63,7 +63,7 @@ impl RaftNode {
         learner: bool,
     ) -> Result<u64, MembersError> {
         let result = self
-            .with_leader(self.timing().quorum_timeout, |leader| async move {
+            .run_on_leader(self.timing().quorum_timeout, |leader| async move {
                 let Some((to, leader_address)) = leader else {
                     return self.add_manager_as_leader(id, address, learner).await;
                 };
@@ -79,7 +79,7 @@ impl RaftNode {
     /// Removes a manager from the group. If that manager is the leader, it gives up the leadership.
     pub async fn remove_manager(&self, id: NodeId) -> Result<u64, MembersError> {
         let result = self
-            .with_leader(self.timing().quorum_timeout, |leader| async move {
+            .run_on_leader(self.timing().quorum_timeout, |leader| async move {
                 let Some((to, leader_address)) = leader else {
                     return self.remove_manager_as_leader(id).await;
                 };
@@ -148,7 +148,7 @@ impl RaftNode {
             return Ok(self.view().applied_index);
         }
         self.add_learner_and_wait(id, address).await?;
-        if let Err(reason) = self.check_new_voter(id) {
+        if let Err(reason) = self.check_new_voter_version(id) {
             // Remove the rejected manager completely, so that it does not remain a learner.
             let remove = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
             let _ = self.change_membership(remove, false, self.timing().quorum_timeout).await;
@@ -219,8 +219,8 @@ impl RaftNode {
         let Some(member) = members.iter().find(|member| member.id == id) else {
             return Ok(self.view().applied_index);
         };
-        let others = members.iter().filter(|other| other.voter && other.id != id).count();
-        if others == 0 {
+        let other_voters = members.iter().filter(|other| other.voter && other.id != id).count();
+        if other_voters == 0 {
             return Err(AttemptError::NotDone(format!(
                 "manager {id} is the last one; a cluster needs a manager"
             )));

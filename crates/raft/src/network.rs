@@ -35,9 +35,9 @@ use super::vote_request::WireVoteRequest;
 
 /// Time within which a stream must open and an append must get a response. Otherwise the connection is considered dead.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay after a stream failed to open. openraft's own back-off is part of the request stream, which is not polled in
-/// that case, so openraft would retry immediately. A manager with an invalid certificate, or whose peer refuses
-/// connections, would then spin.
+/// Delay after a stream failed to open. openraft applies its own back-off only while the request stream is polled,
+/// which never happens if the stream does not open. Without this delay, a manager with an invalid certificate, or whose
+/// peer refuses connections, would retry in a busy loop.
 const REOPEN_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of snapshot bytes in one message.
 const SNAPSHOT_CHUNK_BYTES: u64 = 1 << 20;
@@ -46,7 +46,7 @@ type RpcError = RPCError<Types>;
 
 /// The factory that creates openraft's clients.
 pub(crate) struct PeerClientFactory {
-    pub(crate) peers: ConnectionPool,
+    pub(crate) pool: ConnectionPool,
     /// Records the versions that peers report.
     pub(crate) peer_versions: PeerVersions,
     /// Records the votes that peers grant.
@@ -57,13 +57,13 @@ impl RaftNetworkFactory<Types> for PeerClientFactory {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, node: &Node) -> PeerClient {
-        let (peers, peer_versions) = (self.peers.clone(), self.peer_versions.clone());
+        let (peers, peer_versions) = (self.pool.clone(), self.peer_versions.clone());
         let (rollback_detector, address) = (self.rollback_detector.clone(), node.addr.clone());
         PeerClient {
-            peers,
+            pool: peers,
             peer_versions,
             rollback_detector,
-            to: target,
+            target_id: target,
             address,
             traffic_class: TrafficClass::Replication,
         }
@@ -76,10 +76,10 @@ impl RaftNetworkFactory<Types> for PeerClientFactory {
 
 /// The Raft client for one other manager.
 pub(crate) struct PeerClient {
-    peers: ConnectionPool,
+    pool: ConnectionPool,
     peer_versions: PeerVersions,
     rollback_detector: RollbackDetector,
-    to: u64,
+    target_id: u64,
     address: String,
     traffic_class: TrafficClass,
 }
@@ -104,7 +104,7 @@ impl PeerClient {
         &self,
         traffic_class: TrafficClass,
     ) -> Result<pb::raft_client::RaftClient<Channel>, RpcError> {
-        self.peers.client(&self.address, traffic_class).map_err(unreachable)
+        self.pool.client(&self.address, traffic_class).map_err(unreachable)
     }
 
     /// Runs one short RPC on the connection for heartbeats and votes.
@@ -114,7 +114,7 @@ impl PeerClient {
         call: impl AsyncFnOnce(pb::raft_client::RaftClient<Channel>) -> Result<T, tonic::Status>,
     ) -> Result<T, RpcError> {
         let client = self.client(TrafficClass::Heartbeat)?;
-        let tracker = self.peers.track_request(&self.address, TrafficClass::Heartbeat);
+        let tracker = self.pool.track_request(&self.address, TrafficClass::Heartbeat);
         match tokio::time::timeout(option.soft_ttl(), call(client)).await {
             Ok(Ok(response)) => {
                 tracker.mark_answered();
@@ -134,7 +134,7 @@ impl PeerClient {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(rpc_error(&status)),
             Err(_) => {
-                self.peers.disconnect(&self.address, self.traffic_class);
+                self.pool.disconnect(&self.address, self.traffic_class);
                 Err(unreachable("the stream did not open in time"))
             }
         }
@@ -147,7 +147,7 @@ impl PeerClient {
         pre_vote: bool,
     ) -> Result<VoteResponse<Types>, RpcError> {
         let body = codec::encode(&WireVoteRequest::from(rpc)).map_err(network_error)?;
-        let request = pb::VoteRequest { to: self.to, body, pre_vote };
+        let request = pb::VoteRequest { to: self.target_id, body, pre_vote };
         let response = self
             .call(option, async move |mut client| Ok(client.vote(request).await?.into_inner()))
             .await?;
@@ -155,7 +155,7 @@ impl PeerClient {
         if response.vote_granted && !pre_vote {
             let term = response.vote.leader_id.term;
             self.rollback_detector
-                .record(self.to, AckedPosition { term, ..AckedPosition::default() });
+                .record(self.target_id, AckedPosition { term, ..AckedPosition::default() });
         }
         Ok(response)
     }
@@ -192,7 +192,7 @@ impl NetTransferLeader<Types> for PeerClient {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RpcError> {
         let body = codec::encode(&req).map_err(network_error)?;
-        let request = pb::TransferLeaderRequest { to: self.to, body };
+        let request = pb::TransferLeaderRequest { to: self.target_id, body };
         let response = self
             .call(&option, async move |mut client| {
                 Ok(client.transfer_leader(request).await?.into_inner())
@@ -212,11 +212,11 @@ impl NetStreamAppend<Types> for PeerClient {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            let tracker = self.peers.track_request(&self.address, self.traffic_class);
+            let tracker = self.pool.track_request(&self.address, self.traffic_class);
             let sent = Arc::new(AtomicU64::new(0));
             let requests = encode_appends(
                 input,
-                self.to,
+                self.target_id,
                 (self.peer_versions.clone(), self.rollback_detector.clone()),
                 sent.clone(),
             );
@@ -262,7 +262,7 @@ where
         };
         sent.fetch_add(1, Ordering::Relaxed);
         // In the protocol, `commands` holds each manager's version, and `held` its highest acknowledged log position.
-        let (commands, held) = (peer_versions.all(), rollback_detector.to_pb());
+        let (commands, held) = (peer_versions.known_versions(), rollback_detector.to_pb());
         std::future::ready(body.map(|body| pb::AppendRequest { to, body, commands, held }))
     });
     encoded.fuse()
@@ -287,7 +287,7 @@ impl<'a> AppendResponses<'a> {
             match tokio::time::timeout(STALL_TIMEOUT, self.responses.message()).await {
                 Ok(Ok(Some(response))) => {
                     self.received += 1;
-                    self.peer.peer_versions.record(self.peer.to, response.commands);
+                    self.peer.peer_versions.record(self.peer.target_id, response.commands);
                     if let Some(tracker) = self.tracker.take() {
                         tracker.mark_answered();
                     }
@@ -300,7 +300,7 @@ impl<'a> AppendResponses<'a> {
                 Ok(Ok(None)) => return None,
                 Ok(Err(status)) => return Some((Err(rpc_error(&status)), None)),
                 Err(_) if has_outstanding => {
-                    self.peer.peers.disconnect(&self.peer.address, self.peer.traffic_class);
+                    self.peer.pool.disconnect(&self.peer.address, self.peer.traffic_class);
                     return Some((Err(unreachable("an append timed out")), None));
                 }
                 Err(_) => {}
@@ -320,7 +320,7 @@ impl NetSnapshot<Types> for PeerClient {
         option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let body = codec::encode(&(vote, &snapshot.meta)).map_err(network_error)?;
-        let header = pb::SnapshotHeader { to: self.to, body, length: snapshot.snapshot.len };
+        let header = pb::SnapshotHeader { to: self.target_id, body, length: snapshot.snapshot.len };
         let mut client = self.client(TrafficClass::Replication)?;
         let (length, sent_bytes) = (header.length, Arc::new(AtomicU64::new(0)));
         let sending =
@@ -332,7 +332,7 @@ impl NetSnapshot<Types> for PeerClient {
                 Err(status) => Err(rpc_error(&status).into()),
             },
             () = wait_for_stall(&sent_bytes, length, option.soft_ttl()) => {
-                self.peers.disconnect(&self.address, TrafficClass::Replication);
+                self.pool.disconnect(&self.address, TrafficClass::Replication);
                 Err(network_error("the snapshot transfer stalled").into())
             }
         }

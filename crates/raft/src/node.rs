@@ -94,7 +94,7 @@ pub(super) struct RaftNodeInner {
     leadership: watch::Sender<LeadershipState>,
     fatal_error: watch::Sender<Option<String>>,
     log: RaftLog,
-    readers: mpsc::Sender<ReadWaiter>,
+    read_queue: mpsc::Sender<ReadWaiter>,
     /// Serializes membership changes.
     membership_lock: tokio::sync::Mutex<()>,
     metrics: MetricsRegistry,
@@ -176,8 +176,8 @@ impl Drop for RaftRuntime {
 impl RaftNode {
     /// Opens the storage and starts Raft. A manager that is not in a group yet waits to be bootstrapped or added.
     ///
-    /// The future is boxed here, because an `async` function is compiled in its caller's crate, and this one would
-    /// bring all of openraft with it.
+    /// The future is boxed to save build time: an `async` function is compiled in its caller's crate, so each caller
+    /// would compile all of openraft's generic code again.
     pub fn start(
         config: RaftConfig,
         connector: Connector,
@@ -204,7 +204,7 @@ impl RaftNode {
         let peers = ConnectionPool::new(connector, handle.clone());
         let peer_versions = PeerVersions::new(config.node_id, config.version);
         let network = PeerClientFactory {
-            peers: peers.clone(),
+            pool: peers.clone(),
             peer_versions: peer_versions.clone(),
             rollback_detector: rollback_detector.clone(),
         };
@@ -244,24 +244,24 @@ impl RaftNode {
             leadership: watch::Sender::new(LeadershipState::default()),
             fatal_error: watch::Sender::new(None),
             log,
-            readers,
+            read_queue: readers,
             membership_lock: tokio::sync::Mutex::default(),
             metrics: MetricsRegistry::default(),
             resources,
         };
         let inner = Arc::new(inner);
-        Self::spawn_loops(&inner, &handle, pending_reads);
+        Self::spawn_background_tasks(&inner, &handle, pending_reads);
         Ok(Self { inner })
     }
 
     /// Spawns the background tasks that run alongside openraft. None of them keeps the node alive.
-    fn spawn_loops(
+    fn spawn_background_tasks(
         inner: &Arc<RaftNodeInner>,
         handle: &Handle,
         pending_reads: mpsc::Receiver<ReadWaiter>,
     ) {
         let RaftNodeInner { config, raft, log, publisher, leadership, fatal_error, .. } = &**inner;
-        let failures = [log.failure(), publisher.failure.subscribe()];
+        let failures = [log.subscribe_failure(), publisher.failure.subscribe()];
         handle.spawn(trigger_snapshots_by_size(
             raft.clone(),
             log.clone(),
@@ -293,7 +293,7 @@ impl RaftNode {
         };
         handle.spawn(read::batch_read_index_requests(
             pending_reads,
-            config.timing.heartbeat,
+            config.timing.heartbeat_interval,
             fetch_read_index,
         ));
     }
@@ -301,7 +301,8 @@ impl RaftNode {
     /// Initializes a group with this manager as its only member, and applies the cluster's first command. After a crash
     /// it can be called again; the command is refused if it was already applied.
     pub async fn bootstrap(&self, first: Command) -> Result<AppliedCommand, BootstrapError> {
-        let members = BTreeMap::from([(self.id().0, Node::new(&self.inner.config.advertise))]);
+        let members =
+            BTreeMap::from([(self.id().0, Node::new(&self.inner.config.advertise_address))]);
         match self.raft().initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
             Err(error) => return Err(BootstrapError::Initialize(error.to_string())),
@@ -312,9 +313,9 @@ impl RaftNode {
             .map_err(BootstrapError::FirstCommand)
     }
 
-    /// Waits until this manager learns that its log was rolled back, and returns the explanation. Such a manager has not
-    /// taken part in consensus since its start, and must never take part again.
-    pub async fn wait_for_rollback(&self) -> String {
+    /// Waits until this manager learns that its log was restored from an old copy or lost, and returns the explanation.
+    /// Such a manager has not taken part in consensus since its start, and must never take part again.
+    pub async fn wait_for_log_rollback(&self) -> String {
         self.rollback_detector().wait_for_rollback().await
     }
 
@@ -334,8 +335,8 @@ impl RaftNode {
         &self.inner.metrics
     }
 
-    pub(super) fn readers(&self) -> &mpsc::Sender<ReadWaiter> {
-        &self.inner.readers
+    pub(super) fn read_queue(&self) -> &mpsc::Sender<ReadWaiter> {
+        &self.inner.read_queue
     }
 
     /// Returns the locally applied state, which may lag slightly behind other managers.
@@ -502,7 +503,7 @@ pub(super) fn lock_dir(dir: &Path) -> Result<Flock<File>, StorageError> {
     let file = file.map_err(StorageError::io("open", &path))?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
         Ok(lock) => Ok(lock),
-        Err((_, nix::errno::Errno::EWOULDBLOCK)) => Err(StorageError::InUse { path }),
+        Err((_, nix::errno::Errno::EWOULDBLOCK)) => Err(StorageError::DirLocked { path }),
         Err((_, error)) => Err(StorageError::io("lock", &path)(error.into())),
     }
 }

@@ -30,8 +30,8 @@ pub struct RaftDirContents {
     /// The state after applying every entry of the log.
     pub state: State,
     /// Index and term of the last log entry.
-    pub index: u64,
-    pub term: u64,
+    pub last_index: u64,
+    pub last_term: u64,
     /// The last index known to be committed. Later entries may or may not have been acknowledged.
     pub commit_index: u64,
     /// The last index that the snapshot covers, or 0 if there is no snapshot.
@@ -79,10 +79,10 @@ fn replay(snapshots: &SnapshotStore, log: &RaftLog) -> Result<RaftDirContents, S
         let (meta, read) = snapshots.read(&file)?;
         state = read;
         membership = meta.last_membership.membership().clone();
-        position = meta.last_log_id.map_or(position, types::position);
+        position = meta.last_log_id.map_or(position, types::to_log_position);
         snapshot_index = position.index;
     }
-    let (purged, last) = log.bounds();
+    let (purged, last) = log.purged_and_last();
     if purged.is_some_and(|purged| purged.index > position.index) {
         let reason = "the log begins after the end of the snapshot: entries are missing".into();
         return Err(StorageError::Stopped { reason });
@@ -121,12 +121,12 @@ fn replay(snapshots: &SnapshotStore, log: &RaftLog) -> Result<RaftDirContents, S
         id: NodeId(*id),
         address: node.addr.clone(),
         voter: voters.contains(id),
-        matched: None,
+        matched_index: None,
     };
     Ok(RaftDirContents {
         state,
-        index: position.index,
-        term: position.term,
+        last_index: position.index,
+        last_term: position.term,
         commit_index: log
             .committed()
             .map_or(snapshot_index, |committed| committed.index.max(snapshot_index)),
@@ -227,26 +227,26 @@ mod tests {
         let view = survivor.node().view();
         let busy = read(&survivor.config.dir, CLUSTER, survivor.id, None);
         assert!(
-            matches!(busy, Err(StorageError::InUse { .. })),
+            matches!(busy, Err(StorageError::DirLocked { .. })),
             "a running manager's directory is locked"
         );
         survivor.kill().await;
         let (dir, id) = (survivor.config.dir.clone(), survivor.id);
         let contents = read(&dir, CLUSTER, id, None).unwrap();
-        assert_eq!(contents.index, view.applied_index);
+        assert_eq!(contents.last_index, view.applied_index);
         assert_eq!(fingerprint(&contents.state), fingerprint(&view.state));
-        assert!(contents.snapshot_index > 0 && contents.commit_index <= contents.index);
+        assert!(contents.snapshot_index > 0 && contents.commit_index <= contents.last_index);
         assert_eq!(contents.members.iter().filter(|member| member.voter).count(), 3);
         let wrong = read(&dir, CLUSTER, NodeId(9), None);
         assert!(matches!(wrong, Err(StorageError::OtherNode { .. })));
 
         let fresh = group.dir.path().join("fresh");
         let initial =
-            InitialPosition { index: contents.index + 1000, term: contents.newest_term + 100 };
+            InitialPosition { index: contents.last_index + 1000, term: contents.newest_term + 100 };
         let address = survivor.address.to_string();
         create(&fresh, CLUSTER, (NodeId(50), &address), &contents.state, initial, None).unwrap();
         let reread = read(&fresh, CLUSTER, NodeId(50), None).unwrap();
-        assert_eq!((reread.index, reread.term), (initial.index, initial.term));
+        assert_eq!((reread.last_index, reread.last_term), (initial.index, initial.term));
         assert_eq!(fingerprint(&reread.state), fingerprint(&view.state));
         let config = RaftConfig::new(fresh, CLUSTER, NodeId(50), address);
         let node = RaftNode::start(config, connector()).await.unwrap();

@@ -46,7 +46,7 @@ impl RaftNode {
                     .and_then(Option::as_ref)
                     .map(|acked_at| acked_at.elapsed())
             };
-            let lag = last_index.saturating_sub(member.matched.unwrap_or(0));
+            let lag = last_index.saturating_sub(member.matched_index.unwrap_or(0));
             PeerStatus { member, since_last_contact, lag }
         };
         Some(members.into_iter().map(to_status).collect())
@@ -54,7 +54,7 @@ impl RaftNode {
 
     /// Promotes a learner to voter. This manager must be the leader.
     pub async fn promote_learner(&self, id: NodeId) -> Result<u64, MembersError> {
-        self.check_new_voter(id).map_err(|reason| MembersError::NotDone { reason })?;
+        self.check_new_voter_version(id).map_err(|reason| MembersError::NotDone { reason })?;
         let add = ChangeMembers::AddVoterIds(BTreeSet::from([id.0]));
         Ok(self.change_membership(add, false, self.timing().propose_timeout).await?)
     }
@@ -67,7 +67,7 @@ impl RaftNode {
 
     /// Promotes one manager and demotes another in a single change. This manager must be the leader.
     pub async fn swap_voter(&self, promote: NodeId, demote: NodeId) -> Result<u64, MembersError> {
-        self.check_new_voter(promote).map_err(|reason| MembersError::NotDone { reason })?;
+        self.check_new_voter_version(promote).map_err(|reason| MembersError::NotDone { reason })?;
         let voters = self.members().into_iter().filter(|member| member.voter);
         let mut new_voters: BTreeSet<u64> = voters.map(|member| member.id.0).collect();
         new_voters.remove(&demote.0);
@@ -104,8 +104,9 @@ impl RaftNode {
         None
     }
 
-    /// Waits until another manager is the leader and one of its entries is applied locally, for at most the quorum
-    /// timeout. A manager that stopped earlier would never learn the outcome of its pending requests.
+    /// Waits until another manager is the leader and one of the new leader's entries is applied locally, for at most
+    /// the quorum timeout. If this manager shut down before that, it would never learn the outcome of its pending
+    /// requests.
     async fn wait_for_new_leader(&self) -> Option<NodeId> {
         let other_leader = |metrics: &Metrics| {
             metrics.current_leader.map(NodeId).filter(|leader| *leader != self.id())

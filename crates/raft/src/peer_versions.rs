@@ -1,10 +1,13 @@
 //! Tracks the version of each manager, so that the leader appends only commands that all of them can apply.
 //!
 //! *Flow:* each manager reports its version in every response to an append. The leader includes all known versions in
-//! its appends, so that its successor knows them too. It checks them for every command above the cluster's version.
-//! *Guarantees:* unless a manager is downgraded, no reachable manager receives a command that it does not support. *On
-//! failure:* a manager that was downgraded, or was never reachable, stops at the first unsupported command and logs the
-//! reason. Waiting for it would block the whole cluster.
+//! its appends, so that the next leader knows them too. The leader checks these versions for every command that is
+//! newer than the cluster's version.
+//!
+//! *Guarantees:* unless a manager is downgraded, no reachable manager receives a command that it does not support.
+//!
+//! *On failure:* a manager that was downgraded, or was never reachable, stops at the first unsupported command and logs
+//! the reason. The leader does not wait for such a manager, because that would block the whole cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -68,7 +71,7 @@ impl PeerVersions {
     }
 
     /// Returns all known versions, including that of this manager.
-    pub(crate) fn all(&self) -> BTreeMap<u64, u32> {
+    pub(crate) fn known_versions(&self) -> BTreeMap<u64, u32> {
         let others = lock(&self.others);
         let reported = others.iter().filter_map(|(id, version)| match version {
             PeerVersion::Reported(version) => Some((*id, u32::from(*version))),
@@ -101,7 +104,7 @@ impl PeerVersions {
     }
 
     /// Checks that one manager can apply a command of the version `needed`.
-    pub(crate) fn check(
+    pub(crate) fn check_supports(
         &self,
         id: NodeId,
         address: String,

@@ -51,15 +51,15 @@ impl TrafficClass {
 
 struct PeerConnection {
     channel: Channel,
-    unanswered: u32,
+    unanswered_requests: u32,
 }
 
 /// The connections to other managers. Clones share the pool.
 #[derive(Clone)]
 pub(crate) struct ConnectionPool {
     connector: Connector,
-    /// The runtime that drives all connections, regardless of which task opens them. User requests arrive on threads
-    /// with a lower priority.
+    /// The runtime that drives all connections, regardless of which task opens them. Otherwise a connection opened for
+    /// a user request would run on that request's threads, which have a lower priority.
     runtime: Handle,
     connections: Arc<Mutex<BTreeMap<(String, TrafficClass), PeerConnection>>>,
 }
@@ -96,7 +96,8 @@ impl ConnectionPool {
         }
         let _guard = self.runtime.enter();
         let channel = (self.connector)(address, class.connect_timeout())?;
-        connections.insert(key, PeerConnection { channel: channel.clone(), unanswered: 0 });
+        connections
+            .insert(key, PeerConnection { channel: channel.clone(), unanswered_requests: 0 });
         Ok(channel)
     }
 
@@ -123,7 +124,7 @@ impl RequestTracker {
         if let Some(key) = self.key.take()
             && let Some(connection) = self.peers.connections().get_mut(&key)
         {
-            connection.unanswered = 0;
+            connection.unanswered_requests = 0;
         }
     }
 }
@@ -133,8 +134,8 @@ impl Drop for RequestTracker {
         let Some(key) = self.key.take() else { return };
         let mut connections = self.peers.connections();
         if let Some(connection) = connections.get_mut(&key) {
-            connection.unanswered += 1;
-            if connection.unanswered >= MAX_UNANSWERED_REQUESTS {
+            connection.unanswered_requests += 1;
+            if connection.unanswered_requests >= MAX_UNANSWERED_REQUESTS {
                 connections.remove(&key);
             }
         }

@@ -149,11 +149,11 @@ impl RaftNode {
             return Err(ProposeError::TooLarge { size: body.len(), limit: MAX_COMMAND_BYTES });
         }
         let start = std::time::Instant::now();
-        let since = self.view().applied_index;
+        let after_index = self.view().applied_index;
         // Set if an attempt had an unknown outcome, in which case that leader may have appended the command.
         let unknown_reason: Mutex<Option<String>> = Mutex::new(None);
         let result = self
-            .with_leader(timeout, |leader| {
+            .run_on_leader(timeout, |leader| {
                 let (body, unknown_reason) = (body.clone(), &unknown_reason);
                 async move {
                     let attempt_result = match leader {
@@ -177,7 +177,9 @@ impl RaftNode {
                 let _ = self.wait_applied(applied.0, self.timing().quorum_timeout).await;
                 applied
             }
-            (Ok(applied), Some(reason)) => self.first_result(applied, since, &body, reason).await?,
+            (Ok(applied), Some(reason)) => {
+                self.first_attempt_result(applied, after_index, &body, reason).await?
+            }
             (Err(AttemptError::Unknown(reason)), _) | (Err(_), Some(reason)) => {
                 return Err(ProposeError::Unknown { reason });
             }
@@ -201,15 +203,15 @@ impl RaftNode {
     }
 
     /// Resolves a command that was sent more than once: returns the result of the first attempt that was applied.
-    async fn first_result(
+    async fn first_attempt_result(
         &self,
         (index, response): (u64, ApplyResponse),
-        since: u64,
+        after_index: u64,
         body: &[u8],
         unknown_reason: String,
     ) -> Result<(u64, ApplyResponse), ProposeError> {
         let is_applied = self.wait_applied(index, self.timing().quorum_timeout).await;
-        match self.recent_commands().find_first(since, body).filter(|_| is_applied) {
+        match self.recent_commands().find_first(after_index, body).filter(|_| is_applied) {
             Some(first) => Ok(first),
             // The last attempt succeeded, so the outcome of the first does not matter.
             None if !matches!(response.0, Some(Err(_))) => Ok((index, response)),
@@ -218,7 +220,7 @@ impl RaftNode {
     }
 
     /// Waits until a manager other than `leader` is the leader in a later term.
-    pub(super) async fn wait_until_replaced(&self, leader: NodeId) {
+    pub(super) async fn wait_for_leader_change(&self, leader: NodeId) {
         let mut leadership = self.leadership();
         let term = leadership.borrow().term;
         let replaced = leadership.wait_for(|current| {
@@ -231,7 +233,7 @@ impl RaftNode {
 
     /// Runs `attempt` against the leader, where `None` means this manager. Retries until a leader handles the request,
     /// for at most `timeout` or the quorum timeout, whichever is shorter.
-    pub(crate) async fn with_leader<T, F>(
+    pub(crate) async fn run_on_leader<T, F>(
         &self,
         timeout: Duration,
         mut attempt: impl FnMut(Option<(NodeId, String)>) -> F,
@@ -241,12 +243,12 @@ impl RaftNode {
     {
         let start = Instant::now();
         let timeout = timeout.min(self.timing().quorum_timeout);
-        let mut hint = None;
+        let mut leader_hint = None;
         loop {
             if let Some(reason) = self.fatal_error().borrow().clone() {
                 return Err(AttemptError::NotDone(format!("this manager has stopped: {reason}")));
             }
-            let leader = hint.take().or_else(|| self.leader());
+            let leader = leader_hint.take().or_else(|| self.leader());
             let result = match &leader {
                 Some((id, _)) if *id == self.id() => attempt(None).await,
                 Some(leader) => attempt(Some(leader.clone())).await,
@@ -269,7 +271,7 @@ impl RaftNode {
                         return Err(AttemptError::NotDone(reason));
                     }
                     if follow {
-                        hint = other;
+                        leader_hint = other;
                     } else {
                         tokio::time::sleep(LEADER_RETRY_DELAY).await;
                     }
@@ -335,8 +337,9 @@ impl RaftNode {
             client.propose(pb::ProposeRequest { to: to.0, body: body.clone(), timeout_ms });
         let result = tokio::select! {
             result = tokio::time::timeout(timeout + LEADER_RETRY_DELAY * 4, request) => result.ok(),
-            // A leader that has lost power never responds or closes the connection.
-            () = self.wait_until_replaced(to) => None,
+            // A leader that has lost power neither responds nor closes the connection, so stop waiting once another
+            // leader is elected.
+            () = self.wait_for_leader_change(to) => None,
         };
         let outcome = match result {
             Some(Ok(response)) => response.into_inner().outcome,

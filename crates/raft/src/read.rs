@@ -67,9 +67,9 @@ pub(super) async fn batch_read_index_requests<A>(
 
 impl RaftNode {
     /// Returns a view that includes every write that any manager acknowledged before the call.
-    pub async fn read_index(&self) -> Result<StateView, ReadError> {
+    pub async fn linearizable_read(&self) -> Result<StateView, ReadError> {
         let (reader, receiver) = oneshot::channel();
-        self.readers().send(reader).await.map_err(|_| stopping_error())?;
+        self.read_queue().send(reader).await.map_err(|_| stopping_error())?;
         let index = receiver.await.map_err(|_| stopping_error())??;
         if !self.wait_applied(index, self.timing().quorum_timeout).await {
             let reason = format!("this manager is behind: it has not applied index {index} yet");
@@ -80,7 +80,7 @@ impl RaftNode {
 
     pub(super) async fn fetch_read_index(&self) -> ReadResult {
         let result = self
-            .with_leader(self.timing().quorum_timeout, |leader| async move {
+            .run_on_leader(self.timing().quorum_timeout, |leader| async move {
                 match leader {
                     None => self.read_index_as_leader(self.timing().quorum_timeout).await,
                     Some((id, address)) => self.forward_read_index(id, &address).await,
@@ -130,8 +130,9 @@ impl RaftNode {
         // The request is idempotent, so it has a short timeout and is retried.
         let result = tokio::select! {
             result = tokio::time::timeout(self.timing().election_max * 2, request) => result.ok(),
-            // A leader that has lost power never responds or closes the connection.
-            () = self.wait_until_replaced(to) => None,
+            // A leader that has lost power neither responds nor closes the connection, so stop waiting once another
+            // leader is elected.
+            () = self.wait_for_leader_change(to) => None,
         };
         match result {
             Some(Ok(response)) => match response.into_inner().outcome {

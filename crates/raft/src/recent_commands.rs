@@ -1,8 +1,8 @@
 //! The results of recently applied commands, looked up by the command's content.
 //!
-//! If a leader dies before it responds, the proposer sends its command to the next leader. If the first attempt was
-//! committed after all, the second is refused, because commands are guarded by the ids and versions that they carry.
-//! The correct response is then that of the first attempt, which this module provides.
+//! If a leader dies before it responds, the proposer sends the command again to the next leader. If the first attempt
+//! was committed after all, `apply` refuses the second, because the id that it creates is taken or the version that it
+//! expects is outdated. The correct response is then that of the first attempt, which this module provides.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -12,7 +12,8 @@ use cluster_daemon::lock;
 
 use super::types::ApplyResponse;
 
-/// Number of results that are retained. Far fewer commands are applied while a proposer waits.
+/// Number of results that are retained. It far exceeds the number of commands that are applied while a proposer
+/// retries, so the first attempt is still in the window.
 const MAX_COMMANDS: usize = 4096;
 
 #[derive(Default)]

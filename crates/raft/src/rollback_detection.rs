@@ -5,13 +5,17 @@
 //! merely offline, so only its peers can detect the rollback.
 //!
 //! *Flow:* the leader records the position that each manager acknowledges, and distributes all positions with its
-//! appends. A candidate records the votes that it was granted. Every manager persists these positions. A starting
-//! manager queries the voters for its own position before it votes, leads or acknowledges anything. *Guarantees:* a
-//! manager whose log is behind the position that any peer reports never participates again. A manager that has lost its
-//! whole log knows no peers to query, and detects the loss from the leader's appends ([`super::uninitialized`]). *On
-//! failure:* the first contact with a peer starts a timeout, after which the manager continues without the unreachable
-//! peers. Otherwise two of three managers could not start without the third. *Assumes:* a peer that knows the newer
-//! position is running when a restored manager starts.
+//! appends. A candidate records the votes that it was granted. Every manager persists these positions. Before a
+//! starting manager votes, leads or acknowledges anything, it asks the voters which position they have recorded for it.
+//!
+//! *Guarantees:* a manager whose log is behind the position that any peer reports never participates again. A manager
+//! that has lost its whole log knows no peers to query, and detects the loss from the leader's appends
+//! ([`super::uninitialized`]).
+//!
+//! *On failure:* the first contact with a peer starts a timeout, after which the manager continues without the
+//! unreachable peers. Otherwise two of three managers could not start without the third.
+//!
+//! *Assumes:* a peer that knows the newer position is running when a restored manager starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -98,7 +102,7 @@ struct DetectorInner {
     persisted: Mutex<PeerPositions>,
     state: watch::Sender<CheckState>,
     /// Whether a peer has responded or sent a request since the start.
-    contacted: watch::Sender<bool>,
+    peer_contacted: watch::Sender<bool>,
 }
 
 impl RollbackDetector {
@@ -137,7 +141,7 @@ impl RollbackDetector {
             positions: Mutex::new(positions.clone()),
             persisted: Mutex::new(positions),
             state: watch::Sender::new(CheckState::Checking),
-            contacted: watch::Sender::new(false),
+            peer_contacted: watch::Sender::new(false),
         })))
     }
 
@@ -170,7 +174,7 @@ impl RollbackDetector {
     /// Returns whether this manager may vote, lead and acknowledge. It is called for requests from peers, so it also
     /// records the contact.
     pub(crate) fn may_participate(&self) -> bool {
-        self.0.contacted.send_replace(true);
+        self.0.peer_contacted.send_replace(true);
         *self.0.state.borrow() == CheckState::Passed
     }
 
@@ -218,9 +222,9 @@ impl RollbackDetector {
     }
 }
 
-/// On the leader, records the replication progress of all managers, including itself. On every manager, persists the
-/// positions periodically. The file may lack the last few seconds, which is acceptable because restored copies are
-/// older.
+/// On the leader, records the replication progress of all managers, including the leader. On every manager, persists
+/// the positions periodically. The file may lack the last few seconds. That is acceptable, because a restored copy is
+/// older than that and is still detected.
 pub(super) async fn track_positions(raft: Raft, detector: RollbackDetector) {
     let mut metrics = raft.metrics();
     let mut next_persist = Instant::now() + PERSIST_INTERVAL;
@@ -253,8 +257,9 @@ pub(super) async fn track_positions(raft: Raft, detector: RollbackDetector) {
 
 /// Returns this manager's position according to its stored vote, log and snapshot.
 fn own_position(log: &RaftLog, snapshots: &SnapshotStore) -> AckedPosition {
-    let snapshot = snapshots.current().and_then(|(meta, _)| meta.last_log_id.map(types::position));
-    let last = log.bounds().1.max(snapshot).unwrap_or(LogPosition { term: 0, index: 0 });
+    let snapshot =
+        snapshots.current().and_then(|(meta, _)| meta.last_log_id.map(types::to_log_position));
+    let last = log.purged_and_last().1.max(snapshot).unwrap_or(LogPosition { term: 0, index: 0 });
     let term = log.vote().map_or(0, |vote| vote.term);
     AckedPosition { term, last_term: last.term, last_index: last.index }
 }
@@ -269,7 +274,7 @@ pub(super) async fn check_at_startup(
     timeout: Duration,
 ) {
     let own = own_position(&log, &snapshots);
-    let DetectorInner { id, state, contacted: contacted_tx, .. } = &*detector.0;
+    let DetectorInner { id, state, peer_contacted: contacted_tx, .. } = &*detector.0;
     let mut queries: FuturesUnordered<_> =
         others.into_iter().map(|other| query_peer(&peers, other, *id)).collect();
     let mut first_contact = contacted_tx.subscribe();

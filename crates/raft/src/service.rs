@@ -68,7 +68,7 @@ fn check_target(own_id: NodeId, to: u64) -> Result<(), Status> {
     Err(Status::failed_precondition(format!("this is manager {own_id}, not {}", NodeId(to))))
 }
 
-fn malformed(error: CodecError) -> Status {
+fn decode_error_status(error: CodecError) -> Status {
     let hint = match error {
         CodecError::NewerFormat(_) => "; this manager runs an older program: upgrade it",
         _ => "",
@@ -76,11 +76,11 @@ fn malformed(error: CodecError) -> Status {
     Status::invalid_argument(format!("cannot read the message of a manager: {error}{hint}"))
 }
 
-fn unencodable(error: CodecError) -> Status {
+fn encode_error_status(error: CodecError) -> Status {
     Status::internal(format!("cannot answer a manager: {error}"))
 }
 
-fn stopped(error: impl std::fmt::Display) -> Status {
+fn raft_stopped_status(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("consensus of this manager has stopped: {error}"))
 }
 
@@ -121,7 +121,8 @@ impl pb::raft_server::Raft for RaftService {
                 node.check_log_not_lost(&message.held)?;
                 peer_versions.record_all(&message.commands);
                 detector.record_all(message.held);
-                codec::decode::<AppendEntriesRequest<Types>>(&message.body).map_err(malformed)
+                codec::decode::<AppendEntriesRequest<Types>>(&message.body)
+                    .map_err(decode_error_status)
             });
             let request = decoded.map_err(|status| {
                 log_stream_end(&status, &decode_error_logged);
@@ -132,8 +133,8 @@ impl pb::raft_server::Raft for RaftService {
         });
         let commands = u32::from(self.node.peer_versions().own_version());
         let responses = self.node.raft().stream_append(requests.fuse()).map(move |response| {
-            let response = response.map_err(stopped)?;
-            let body = codec::encode(&response).map_err(unencodable)?;
+            let response = response.map_err(raft_stopped_status)?;
+            let body = codec::encode(&response).map_err(encode_error_status)?;
             Ok(pb::AppendResponse { body, commands })
         });
         // End with the error, so that the leader knows the cause when it opens a new stream.
@@ -150,11 +151,13 @@ impl pb::raft_server::Raft for RaftService {
         self.check_target(request.to)?;
         self.check_may_participate()?;
         self.node.check_can_vote()?;
-        let rpc = codec::decode::<WireVoteRequest>(&request.body).map_err(malformed)?.into();
+        let rpc =
+            codec::decode::<WireVoteRequest>(&request.body).map_err(decode_error_status)?.into();
         let raft = self.node.raft();
         let response =
             if request.pre_vote { raft.pre_vote(rpc).await } else { raft.vote(rpc).await };
-        let body = codec::encode(&response.map_err(stopped)?).map_err(unencodable)?;
+        let body =
+            codec::encode(&response.map_err(raft_stopped_status)?).map_err(encode_error_status)?;
         Ok(Response::new(pb::VoteResponse { body }))
     }
 
@@ -173,7 +176,8 @@ impl pb::raft_server::Raft for RaftService {
         if header.length > MAX_SNAPSHOT_BYTES {
             return Err(Status::resource_exhausted("the snapshot exceeds the size limit"));
         }
-        let (vote, meta): (Vote, SnapshotMeta) = codec::decode(&header.body).map_err(malformed)?;
+        let (vote, meta): (Vote, SnapshotMeta) =
+            codec::decode(&header.body).map_err(decode_error_status)?;
         let mut incoming =
             self.node.snapshots().receive().map_err(|e| Status::internal(e.chain()))?;
         while let Some(part) = parts.message().await? {
@@ -202,7 +206,8 @@ impl pb::raft_server::Raft for RaftService {
             .map_err(|e| Status::data_loss(e.chain()))?;
         let installed =
             self.node.raft().install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
-        let body = codec::encode(&installed.map_err(stopped)?).map_err(unencodable)?;
+        let body =
+            codec::encode(&installed.map_err(raft_stopped_status)?).map_err(encode_error_status)?;
         Ok(Response::new(pb::SnapshotResponse { body }))
     }
 
@@ -213,9 +218,11 @@ impl pb::raft_server::Raft for RaftService {
         let request = request.into_inner();
         self.check_target(request.to)?;
         self.check_may_participate()?;
-        let rpc: TransferLeaderRequest<Types> = codec::decode(&request.body).map_err(malformed)?;
-        let response = self.node.raft().handle_transfer_leader(rpc).await.map_err(stopped)?;
-        let body = codec::encode(&response).map_err(unencodable)?;
+        let rpc: TransferLeaderRequest<Types> =
+            codec::decode(&request.body).map_err(decode_error_status)?;
+        let response =
+            self.node.raft().handle_transfer_leader(rpc).await.map_err(raft_stopped_status)?;
+        let body = codec::encode(&response).map_err(encode_error_status)?;
         Ok(Response::new(pb::TransferLeaderResponse { body }))
     }
 
@@ -240,7 +247,7 @@ impl pb::raft_server::Raft for RaftService {
         let timeout = Duration::from_millis(request.timeout_ms);
         let outcome = match self.node.propose_as_leader(request.body, timeout).await {
             Ok((index, response)) => {
-                let body = codec::encode(&response).map_err(unencodable)?;
+                let body = codec::encode(&response).map_err(encode_error_status)?;
                 Outcome::Applied(pb::Applied { index, body })
             }
             Err(AttemptError::NotLeader(leader)) => Outcome::NotLeader(not_leader(leader)),

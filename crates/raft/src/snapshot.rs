@@ -42,7 +42,7 @@ const FORMAT_PLAINTEXT: u32 = 1;
 /// Format version of encrypted files, and the newest that this binary reads.
 const FORMAT_ENCRYPTED: u32 = 2;
 /// Prefix of the HKDF context for snapshot keys.
-const KEY_PURPOSE: &[u8] = b"cluster snapshot";
+const HKDF_CONTEXT_PREFIX: &[u8] = b"cluster snapshot";
 /// Length of the header's fixed part: magic, checksum, format, cluster id and length of the encoded metadata.
 const FIXED_HEADER_LEN: usize = 8 + 4 + 4 + 8 + 4;
 /// Maximum size of the encoded metadata, which lists a few members and their addresses.
@@ -69,7 +69,7 @@ struct SnapshotStoreInner {
     keys: Option<Keyring>,
     current: Mutex<Option<(SnapshotMeta, SnapshotFile)>>,
     /// Held while a file is being made the current snapshot.
-    adopt_lock: Mutex<()>,
+    make_current_lock: Mutex<()>,
     /// A counter that makes the names of temporary files unique within this process.
     next_tmp_number: AtomicU64,
 }
@@ -78,7 +78,7 @@ struct SnapshotStoreInner {
 struct SnapshotHeader {
     meta: SnapshotMeta,
     /// Offset of the first block.
-    start: u64,
+    body_offset: u64,
     cipher: Option<FileCipher>,
 }
 
@@ -123,7 +123,7 @@ impl SnapshotStore {
             cluster_id,
             keys,
             current: Mutex::new(None),
-            adopt_lock: Mutex::new(()),
+            make_current_lock: Mutex::new(()),
             next_tmp_number: AtomicU64::new(0),
         }));
         // File names sort by the last log index that the snapshot covers.
@@ -131,7 +131,7 @@ impl SnapshotStore {
             let path = dir.join(name);
             let file = store.0.disk.open(&path).map_err(StorageError::io("open", &path))?;
             let len = file.size().map_err(StorageError::io("read", &path))?;
-            let file = SnapshotFile::finished(path, file, len);
+            let file = SnapshotFile::from_complete_file(path, file, len);
             let SnapshotHeader { meta, .. } = store.read_header(&file)?;
             store.set_current(meta, file);
         }
@@ -175,16 +175,16 @@ impl SnapshotStore {
             blocks.finish().map(|output| output.len)
         })();
         snapshot.len = written.map_err(StorageError::io("write the snapshot", path))?;
-        self.adopt(meta, snapshot)
+        self.make_current(meta, snapshot)
     }
 
     /// Durably makes a complete file the current snapshot, unless the current snapshot is newer.
-    pub(crate) fn adopt(
+    pub(crate) fn make_current(
         &self,
         meta: &SnapshotMeta,
         file: SnapshotFile,
     ) -> Result<SnapshotFile, StorageError> {
-        let _guard = lock(&self.0.adopt_lock);
+        let _guard = lock(&self.0.make_current_lock);
         if self.current().is_some_and(|(newest, _)| newest.last_log_id > meta.last_log_id) {
             // A newer snapshot was received while this file was written, and the log now starts after it.
             return Ok(file);
@@ -200,7 +200,7 @@ impl SnapshotStore {
                 .map_err(StorageError::io("rename", &file.path))?;
             self.0.disk.sync_dir(&self.0.dir).map_err(StorageError::io("sync", &self.0.dir))?;
         }
-        let file = SnapshotFile::finished(path, file.file, file.len);
+        let file = SnapshotFile::from_complete_file(path, file.file, file.len);
         self.set_current(meta.clone(), file.clone());
         self.remove_older(&name)?;
         Ok(file)
@@ -216,14 +216,14 @@ impl SnapshotStore {
         Ok(())
     }
 
-    fn key_purpose(&self) -> Vec<u8> {
-        [KEY_PURPOSE, &self.0.cluster_id.to_le_bytes()].concat()
+    fn hkdf_context(&self) -> Vec<u8> {
+        [HKDF_CONTEXT_PREFIX, &self.0.cluster_id.to_le_bytes()].concat()
     }
 
     /// Creates the cipher for a new file, if the store has data keys.
     fn new_cipher(&self, path: &Path) -> Result<Option<FileCipher>, StorageError> {
         let Some(keys) = &self.0.keys else { return Ok(None) };
-        let cipher = FileCipher::create(keys, &[&self.key_purpose()]);
+        let cipher = FileCipher::create(keys, &[&self.hkdf_context()]);
         cipher
             .map(Some)
             .ok_or_else(|| StorageError::corrupted(path, 0, "its key cannot be derived"))
@@ -293,23 +293,26 @@ impl SnapshotStore {
         };
         let mut fixed = [0u8; FIXED_HEADER_LEN];
         read_at(&mut fixed, 0).map_err(|_| truncated())?;
-        let number = |offset: usize| super::log::record::u32_at(&fixed, offset).unwrap_or_default();
-        let (format, len) = (number(12), number(24) as usize);
+        let u32_field =
+            |offset: usize| super::log::record::u32_at(&fixed, offset).unwrap_or_default();
+        let (format, len) = (u32_field(12), u32_field(24) as usize);
         if &fixed[..8] != MAGIC || len > MAX_META_BYTES {
             return Err(corrupted());
         }
         let mut encoded_meta = vec![0; len];
         read_at(&mut encoded_meta, FIXED_HEADER_LEN as u64).map_err(|_| truncated())?;
-        let mut key = [0; KEY_BLOCK_LEN];
+        let mut key_block = [0; KEY_BLOCK_LEN];
         let key_offset = (FIXED_HEADER_LEN + len) as u64;
-        let key = match format {
-            FORMAT_PLAINTEXT => &mut key[..0],
-            _ => &mut key[..],
+        let key_block = match format {
+            FORMAT_PLAINTEXT => &mut key_block[..0],
+            _ => &mut key_block[..],
         };
-        read_at(key, key_offset).map_err(|_| truncated())?;
+        read_at(key_block, key_offset).map_err(|_| truncated())?;
         let mut sum = crc32fast::Hasher::new();
-        [&fixed[12..], &encoded_meta[..], &*key].into_iter().for_each(|part| sum.update(part));
-        if sum.finalize() != number(8) {
+        [&fixed[12..], &encoded_meta[..], &*key_block]
+            .into_iter()
+            .for_each(|part| sum.update(part));
+        if sum.finalize() != u32_field(8) {
             return Err(corrupted());
         }
         if format > FORMAT_ENCRYPTED {
@@ -321,10 +324,10 @@ impl SnapshotStore {
             let (path, expected) = (path.to_path_buf(), self.0.cluster_id);
             return Err(StorageError::OtherCluster { path, found, expected });
         }
-        let cipher = match key.first_chunk::<KEY_BLOCK_LEN>() {
+        let cipher = match key_block.first_chunk::<KEY_BLOCK_LEN>() {
             Some(block) => {
                 let authenticated = [&fixed[12..], &encoded_meta[..]].concat();
-                let (keys, key_purpose) = (self.0.keys.as_ref(), self.key_purpose());
+                let (keys, key_purpose) = (self.0.keys.as_ref(), self.hkdf_context());
                 let opened = FileCipher::open(keys, &[&key_purpose], &authenticated, block);
                 Some(opened.map_err(|error| key_block_error(path, key_offset, error))?)
             }
@@ -333,7 +336,7 @@ impl SnapshotStore {
         let HeaderMeta { meta } = codec::decode(&encoded_meta).map_err(|source| {
             StorageError::InvalidPayload { detail: "the snapshot metadata", index: 0, source }
         })?;
-        Ok(SnapshotHeader { meta, start: key_offset + key.len() as u64, cipher })
+        Ok(SnapshotHeader { meta, body_offset: key_offset + key_block.len() as u64, cipher })
     }
 
     /// Reads, verifies and decodes a whole snapshot.
@@ -341,7 +344,7 @@ impl SnapshotStore {
         &self,
         snapshot: &SnapshotFile,
     ) -> Result<(SnapshotMeta, State), StorageError> {
-        let SnapshotHeader { meta, start, cipher } = self.read_header(snapshot)?;
+        let SnapshotHeader { meta, body_offset: start, cipher } = self.read_header(snapshot)?;
         let mut blocks = body::reader(snapshot, start, cipher);
         let state = (|| {
             let decompressor = zstd::Decoder::new(&mut blocks)?;
@@ -359,9 +362,9 @@ impl SnapshotStore {
 
     /// Verifies every block of a snapshot without decoding the state.
     pub(crate) fn verify(&self, snapshot: &SnapshotFile) -> Result<SnapshotMeta, StorageError> {
-        let SnapshotHeader { meta, start, cipher } = self.read_header(snapshot)?;
+        let SnapshotHeader { meta, body_offset: start, cipher } = self.read_header(snapshot)?;
         body::reader(snapshot, start, cipher)
-            .check_all()
+            .verify_all_blocks()
             .map_err(|error| body::to_storage_error(snapshot, error))?;
         Ok(meta)
     }
@@ -372,7 +375,7 @@ impl SnapshotStore {
         &self,
         snapshot: SnapshotFile,
     ) -> Result<SnapshotFile, StorageError> {
-        let SnapshotHeader { meta, start, cipher } = self.read_header(&snapshot)?;
+        let SnapshotHeader { meta, body_offset: start, cipher } = self.read_header(&snapshot)?;
         let Some(cipher) = cipher else { return Ok(snapshot) };
         let header = self.encode_header(&snapshot.path, &meta, None)?;
         plaintext::view(snapshot, header, start, cipher)

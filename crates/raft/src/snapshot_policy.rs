@@ -1,8 +1,8 @@
 //! Snapshot triggers in addition to openraft's trigger by entry count.
 //!
 //! A snapshot only saves restart time and disk space, so a failed snapshot does not stop the manager; see
-//! `state_machine`. Managers stagger their snapshots, because a snapshot costs CPU time, and disk space that identical
-//! disks may all lack at once.
+//! `state_machine`. Managers stagger their snapshots, because a snapshot costs CPU time and disk space: managers with
+//! identical disks could otherwise all run out of space at once.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::types::Raft;
 
 /// Time after which a triggered snapshot has certainly started.
 const SNAPSHOT_START_DELAY: Duration = Duration::from_secs(1);
-/// An idle manager already writes a snapshot at the byte limit divided by this value.
+/// An idle manager writes a snapshot early, once it reaches the byte limit divided by this value.
 const IDLE_THRESHOLD_DIVISOR: u64 = 16;
 /// Time with few writes after which a manager counts as idle.
 const IDLE_PERIOD: Duration = Duration::from_secs(3);
@@ -38,10 +38,12 @@ impl RaftConfig {
     }
 }
 
-/// Triggers a snapshot whenever a restart would have to replay many commands: at the byte limit, or at a fraction of it
-/// once the manager is idle. The log of a burst can be larger than the resulting state, and slower to replay than the
-/// state is to load. After an idle snapshot, the memory used by the burst and the snapshot is returned to the kernel.
-/// That includes the log cache, because the other managers have replicated its entries by then.
+/// Triggers a snapshot whenever a restart would have to replay many commands: at the byte limit, or at a fraction of
+/// the limit once the manager is idle. The idle snapshot pays off because the log of a burst of writes can be larger,
+/// and slower to load, than the resulting state.
+///
+/// After an idle snapshot, the memory used by the burst and the snapshot is returned to the kernel. That includes the
+/// log cache, because the other managers have replicated the cached entries by then.
 pub(super) async fn trigger_snapshots_by_size(
     raft: Raft,
     log: RaftLog,

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The rate at which even a slow disk reads, verifies and writes a snapshot. The receiver sends nothing while it
-/// installs.
+/// installs a snapshot, so the sender estimates the installation time from this rate.
 const INSTALL_BYTES_PER_SECOND: u64 = 16 << 20;
 
 /// Returns when no bytes were sent for `timeout`. After the last byte, the timeout is extended by the receiver's

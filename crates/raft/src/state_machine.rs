@@ -67,12 +67,12 @@ impl StatePublisher {
 
 pub(crate) struct StateMachine {
     state: State,
-    applied: Option<LogId>,
+    last_applied: Option<LogId>,
     membership: StoredMembership,
     snapshots: SnapshotStore,
     publisher: StatePublisher,
     /// The newest version that this manager supports.
-    version: ClusterVersion,
+    supported_version: ClusterVersion,
     /// The background executor that writes snapshots.
     background: BackgroundExecutor,
 }
@@ -87,11 +87,11 @@ impl StateMachine {
     ) -> Result<Self, StorageError> {
         let mut machine = Self {
             state: State::default(),
-            applied: None,
+            last_applied: None,
             membership: StoredMembership::default(),
             snapshots,
             publisher,
-            version,
+            supported_version: version,
             background,
         };
         if let Some((_, file)) = machine.snapshots.current() {
@@ -103,14 +103,14 @@ impl StateMachine {
 
     fn restore(&mut self, meta: &SnapshotMeta, state: State) {
         self.state = state;
-        self.applied = meta.last_log_id;
+        self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.publisher.recent_commands.reset(self.applied.map_or(0, |id| id.index));
+        self.publisher.recent_commands.reset(self.last_applied.map_or(0, |id| id.index));
         self.publish();
     }
 
     fn publish(&self) {
-        let Some(applied) = self.applied else { return };
+        let Some(applied) = self.last_applied else { return };
         self.publisher.view.send_replace(StateView {
             state: self.state.clone(),
             applied_index: applied.index,
@@ -144,7 +144,7 @@ impl StateMachine {
     /// Decodes a command. A command of a newer version is an error, because skipping it would make the state diverge
     /// from that of the other managers.
     fn decode(&self, index: u64, proposal: &Proposal) -> Result<Envelope, StorageError> {
-        let (found, supported) = (format::version_of(&proposal.0), self.version);
+        let (found, supported) = (format::version_of(&proposal.0), self.supported_version);
         if found > supported {
             return Err(StorageError::NewerCommand { index, found, known: supported });
         }
@@ -165,7 +165,7 @@ impl RaftStateMachine<Types> for StateMachine {
     type SnapshotBuilder = StateSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        Ok((self.applied, self.membership.clone()))
+        Ok((self.last_applied, self.membership.clone()))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
@@ -190,7 +190,7 @@ impl RaftStateMachine<Types> for StateMachine {
                     ApplyResponse(None)
                 }
             };
-            self.applied = Some(id);
+            self.last_applied = Some(id);
             if let Some(responder) = responder {
                 responses.push((responder, response));
             }
@@ -212,7 +212,7 @@ impl RaftStateMachine<Types> for StateMachine {
         StateSnapshotBuilder {
             state: self.state.clone(),
             meta: SnapshotMeta {
-                last_log_id: self.applied,
+                last_log_id: self.last_applied,
                 last_membership: self.membership.clone(),
             },
             snapshots: self.snapshots.clone(),
@@ -229,7 +229,7 @@ impl RaftStateMachine<Types> for StateMachine {
         let (store, snapshot_meta) = (self.snapshots.clone(), meta.clone());
         let read = cluster_daemon::run_blocking(move || {
             let (_, state) = store.read(&snapshot)?;
-            store.adopt(&snapshot_meta, snapshot)?;
+            store.make_current(&snapshot_meta, snapshot)?;
             Ok(state)
         });
         let state = read.await.map_err(io::Error::other)?.map_err(|error| self.fail(error))?;
@@ -257,10 +257,12 @@ pub(crate) struct StateSnapshotBuilder {
 impl RaftSnapshotBuilder<Types> for StateSnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
-    /// Writes the snapshot, or returns the previous snapshot if writing fails. openraft treats an error as fatal, but
-    /// ignores a snapshot that is not newer than its current snapshot. A failed snapshot only keeps the log longer, and
-    /// the log still has preallocated space. A full disk must not stop this manager, and with it all other managers in
-    /// the same minute.
+    /// Writes the snapshot, or returns the previous snapshot if writing fails. openraft would treat an error as fatal,
+    /// but it ignores a snapshot that is not newer than its current snapshot.
+    ///
+    /// A full disk must not stop this manager: the other managers store the same data, so they would stop in the same
+    /// minute. Continuing is safe, because a failed snapshot only delays the purge of the log, which still has
+    /// preallocated space.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let (state, meta, store) = (self.state.clone(), self.meta.clone(), self.snapshots.clone());
         let write = self.background.run(move || {
@@ -281,6 +283,7 @@ impl RaftSnapshotBuilder<Types> for StateSnapshotBuilder {
             // The other managers have the same state, so they would panic too. Treat the panic as a failed snapshot.
             Err(panic) => panic.to_string(),
         };
+        // A `Mutant` is a deliberate bug that only tests can enable.
         if is(Mutant::SnapshotFailureIsFatal) {
             return Err(io::Error::other(reason));
         }

@@ -21,13 +21,13 @@ pub struct RaftStatus {
     /// Last index in this manager's log.
     pub last_log_index: Option<u64>,
     /// Last index known to be committed.
-    pub committed: Option<u64>,
+    pub commit_index: Option<u64>,
     /// Last index applied locally.
-    pub applied: Option<u64>,
+    pub applied_index: Option<u64>,
     /// Last index that the snapshot covers.
-    pub snapshot: Option<u64>,
+    pub snapshot_index: Option<u64>,
     /// Last index purged from the log.
-    pub purged: Option<u64>,
+    pub purged_index: Option<u64>,
     /// The members of the Raft group.
     pub members: Vec<RaftMember>,
 }
@@ -44,10 +44,10 @@ impl RaftNode {
             voted_for: NodeId(metrics.vote.leader_id.voted_for),
             leader: current_leader(&metrics),
             last_log_index: metrics.last_log_index,
-            committed: metrics.local_committed.map(|id| id.index),
-            applied: metrics.last_applied.map(|id| id.index),
-            snapshot: metrics.snapshot.map(|id| id.index),
-            purged: metrics.purged.map(|id| id.index),
+            commit_index: metrics.local_committed.map(|id| id.index),
+            applied_index: metrics.last_applied.map(|id| id.index),
+            snapshot_index: metrics.snapshot.map(|id| id.index),
+            purged_index: metrics.purged.map(|id| id.index),
             members,
         }
     }

@@ -23,7 +23,7 @@ pub(crate) struct LogStore(pub(crate) RaftLog);
 
 impl LogStore {
     /// Returns the log once its queue has capacity, so that Raft does not block a thread while a slow disk catches up.
-    async fn writable(&self) -> &RaftLog {
+    async fn log_when_writable(&self) -> &RaftLog {
         self.0.wait_for_capacity().await;
         &self.0
     }
@@ -52,7 +52,7 @@ fn decode(entry: LogEntry) -> Result<Entry, StorageError> {
 }
 
 fn encode(entry: Entry) -> Result<LogEntry, StorageError> {
-    let position = types::position(entry.log_id());
+    let position = types::to_log_position(entry.log_id());
     let (kind, payload) = match entry.payload {
         Payload::Blank => (EntryKind::Blank, Default::default()),
         Payload::Normal(Proposal(bytes)) => (EntryKind::Command, bytes),
@@ -69,7 +69,7 @@ fn encode(entry: Entry) -> Result<LogEntry, StorageError> {
 }
 
 /// Returns a completion callback and a future that resolves with the callback's result.
-fn completion() -> (DoneCallback, impl Future<Output = io::Result<()>>) {
+fn completion_channel() -> (DoneCallback, impl Future<Output = io::Result<()>>) {
     let (sender, receiver) = oneshot::channel();
     let done: DoneCallback = Box::new(move |result| {
         // The caller may have stopped waiting.
@@ -103,7 +103,7 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.0.vote().map(types::vote))
+        Ok(self.0.vote().map(types::to_openraft_vote))
     }
 
     async fn limited_get_log_entries(
@@ -119,7 +119,7 @@ impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
-        let (purged, last) = self.0.bounds();
+        let (purged, last) = self.0.purged_and_last();
         Ok(LogState {
             last_purged_log_id: purged.map(types::log_id),
             last_log_id: last.map(types::log_id),
@@ -131,14 +131,16 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let (done, wait) = completion();
-        self.writable().await.save_vote(types::stored_vote(vote), done)?;
+        let (done, wait) = completion_channel();
+        self.log_when_writable().await.save_vote(types::to_stored_vote(vote), done)?;
         wait.await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         match committed {
-            Some(id) => Ok(self.writable().await.save_committed(types::position(id))?),
+            Some(id) => {
+                Ok(self.log_when_writable().await.save_committed(types::to_log_position(id))?)
+            }
             None => Ok(()),
         }
     }
@@ -155,19 +157,22 @@ impl RaftLogStorage<Types> for LogStore {
         let entries: Vec<LogEntry> = entries.into_iter().map(encode).collect::<Result<_, _>>()?;
         let done: DoneCallback =
             Box::new(move |result| callback.io_completed(result.map_err(io::Error::from)));
-        Ok(self.writable().await.append(entries, done)?)
+        Ok(self.log_when_writable().await.append(entries, done)?)
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
-        let (done, wait) = completion();
-        self.writable().await.truncate(from, done)?;
+        let (done, wait) = completion_channel();
+        self.log_when_writable().await.truncate(from, done)?;
         wait.await
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         // Do not wait: nothing depends on when the segments are deleted.
-        Ok(self.writable().await.purge(types::position(log_id), Box::new(|_| {}))?)
+        Ok(self
+            .log_when_writable()
+            .await
+            .purge(types::to_log_position(log_id), Box::new(|_| {}))?)
     }
 }
 

@@ -103,7 +103,7 @@ impl fmt::Display for Proposal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplyResponse(pub(crate) Option<Result<ApplyReply, ApplyError>>);
 
-pub(crate) fn position(id: LogId) -> LogPosition {
+pub(crate) fn to_log_position(id: LogId) -> LogPosition {
     LogPosition { term: id.leader_id.term, index: id.index }
 }
 
@@ -111,7 +111,7 @@ pub(crate) fn log_id(position: LogPosition) -> LogId {
     LogId { leader_id: CommittedLeaderId::new(position.term), index: position.index }
 }
 
-pub(crate) fn stored_vote(vote: &Vote) -> StoredVote {
+pub(crate) fn to_stored_vote(vote: &Vote) -> StoredVote {
     StoredVote {
         term: vote.leader_id.term,
         node: vote.leader_id.voted_for,
@@ -119,7 +119,7 @@ pub(crate) fn stored_vote(vote: &Vote) -> StoredVote {
     }
 }
 
-pub(crate) fn vote(stored_vote: StoredVote) -> Vote {
+pub(crate) fn to_openraft_vote(stored_vote: StoredVote) -> Vote {
     let leader_id = LeaderId { term: stored_vote.term, voted_for: stored_vote.node };
     Vote { leader_id, committed: stored_vote.committed }
 }

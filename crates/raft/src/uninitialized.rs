@@ -2,7 +2,8 @@
 //!
 //! Only an uninitialized manager may start over under another id. Normally only a joining manager is uninitialized,
 //! because a manager becomes a voter after it has replicated the log. An uninitialized voter has therefore lost its
-//! log. It must not vote, or it could elect two leaders in one term.
+//! log, including the record of its votes. It must not vote, because a second vote in the same term could elect two
+//! leaders.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +19,7 @@ use super::node::RaftNode;
 
 impl RaftNode {
     /// Returns whether `dir` contains a manager's log, which a start would continue.
-    pub fn has_state(disk: &dyn Disk, dir: &Path) -> Result<bool, StorageError> {
+    pub fn dir_has_log(disk: &dyn Disk, dir: &Path) -> Result<bool, StorageError> {
         let dir = log::log_dir(dir);
         match disk.list(&dir) {
             Ok(names) => Ok(names.iter().any(|name| name.ends_with(".log"))),
@@ -30,7 +31,9 @@ impl RaftNode {
     /// Returns whether this manager has no vote, no log entry and no snapshot.
     pub fn is_uninitialized(&self) -> bool {
         let has_voted = self.log().vote().is_some_and(|vote| vote.term > 0);
-        !has_voted && self.log().bounds() == (None, None) && self.snapshots().current().is_none()
+        !has_voted
+            && self.log().purged_and_last() == (None, None)
+            && self.snapshots().current().is_none()
     }
 
     /// Shuts down an uninitialized manager and deletes its log, so that it can start under another id.
@@ -89,7 +92,7 @@ mod tests {
         let group = TestGroup::start_unjoined(2, |_| {}).await;
         let [first, joining] = &group.managers[..] else { panic!("two managers") };
         let has_state = |manager: &TestManager| {
-            RaftNode::has_state(&*manager.config.disk, &manager.config.dir).unwrap()
+            RaftNode::dir_has_log(&*manager.config.disk, &manager.config.dir).unwrap()
         };
         assert!(has_state(joining) && joining.node().is_uninitialized());
         joining.node().shutdown_and_erase().await.unwrap();

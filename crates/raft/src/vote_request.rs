@@ -1,8 +1,8 @@
 //! The wire format of a vote request.
 //!
-//! Messages are encoded without field names, and the fields of openraft's own request change in 0.10.0: the id of the
-//! leader that transfers leadership replaces a flag. With a struct of our own, managers of all releases stay compatible
-//! regardless of changes in openraft.
+//! Messages are encoded without field names, so any change of a field breaks compatibility. openraft 0.10.0 changes its
+//! own request: it replaces the leadership transfer flag with the id of the old leader. With a struct of our own,
+//! managers of all releases stay compatible regardless of changes in openraft.
 
 use openraft::raft::VoteRequest;
 use serde::{Deserialize, Serialize};

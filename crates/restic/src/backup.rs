@@ -7,9 +7,9 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use crate::SNAPSHOT_DIR_NAME;
 use crate::error::ResticError;
 use crate::process::{CommandSpec, read_stdout};
-use crate::progress::StreamWait;
+use crate::progress::StallSuspension;
 use crate::repository::ResticRepository;
-use crate::snapshot::{SnapshotLabel, SnapshotSet, parse_saved_id, size_tag};
+use crate::snapshot::{NewSnapshotMetadata, SnapshotSet, parse_saved_id, size_tag};
 
 /// restic's exit code for a snapshot in which some files are missing.
 const EXIT_INCOMPLETE: i32 = 3;
@@ -21,22 +21,22 @@ impl ResticRepository {
     /// the privilege to mount.
     pub async fn store_dir(
         &self,
-        label: SnapshotLabel<'_>,
+        label: NewSnapshotMetadata<'_>,
         dir: &Path,
         bytes: u64,
     ) -> Result<String, ResticError> {
-        Box::pin(self.back_up_dir(label.args(Some(bytes)), dir)).await
+        Box::pin(self.back_up_dir(label.to_restic_args(Some(bytes)), dir)).await
     }
 
     /// Like [`Self::store_dir`], for one of several snapshots that are taken at the same time (a [`SnapshotSet`]).
     pub async fn store_set_member(
         &self,
-        label: SnapshotLabel<'_>,
+        label: NewSnapshotMetadata<'_>,
         set: &SnapshotSet,
         dir: &Path,
         bytes: u64,
     ) -> Result<String, ResticError> {
-        let args = [label.args(Some(bytes)), set.args()].concat();
+        let args = [label.to_restic_args(Some(bytes)), set.to_restic_args()].concat();
         Box::pin(self.back_up_dir(args, dir)).await
     }
 
@@ -48,8 +48,8 @@ impl ResticRepository {
         let attempt = || async {
             let (exit, output) = self.run_unchecked(&spec).await?;
             match parse_saved_id(&output) {
-                Some(id) if exit.skipped_files => {
-                    self.remove(&[id]).await?;
+                Some(id) if exit.has_skipped_files => {
+                    self.forget_by_id(&[id]).await?;
                     Err(ResticError::Failed { message: exit.message })
                 }
                 Some(id) if exit.status.code() == Some(EXIT_INCOMPLETE) => Ok(id),
@@ -62,11 +62,11 @@ impl ResticRepository {
     /// Backs up `bytes` as a file called `name`, and returns the snapshot's id.
     pub async fn store_bytes(
         &self,
-        label: SnapshotLabel<'_>,
+        label: NewSnapshotMetadata<'_>,
         name: &str,
         bytes: &[u8],
     ) -> Result<String, ResticError> {
-        let label = label.args(Some(bytes.len() as u64));
+        let label = label.to_restic_args(Some(bytes.len() as u64));
         let attempt = || self.back_up_stdin(&label, name, bytes, async { Ok(()) });
         self.retry_while_locked(attempt).await.map(|(id, _)| id)
     }
@@ -76,16 +76,17 @@ impl ResticRepository {
     /// timeouts on both.
     pub async fn store_stream(
         &self,
-        label: SnapshotLabel<'_>,
+        label: NewSnapshotMetadata<'_>,
         name: &str,
         stream: impl AsyncRead + Unpin,
         completion: impl Future<Output = Result<(), String>>,
     ) -> Result<(String, u64), ResticError> {
         // A stream cannot be replayed for a retry, so stale locks are removed in advance.
         self.remove_stale_locks().await?;
-        let (id, bytes) = self.back_up_stdin(&label.args(None), name, stream, completion).await?;
-        // The size is known only now. Tagging is best effort, because the snapshot is valid without the tag. It changes
-        // the snapshot's id.
+        let (id, bytes) =
+            self.back_up_stdin(&label.to_restic_args(None), name, stream, completion).await?;
+        // The size is known only now. Tagging is best effort, because the snapshot is valid without the tag. restic
+        // gives a tagged snapshot a new id, so the id is looked up again.
         let _ = self.run(&CommandSpec::new(&["tag", "--add", &size_tag(bytes), &id])).await;
         let snapshots = self.snapshots().await.unwrap_or_default();
         let tagged = snapshots.into_iter().find(|snapshot| snapshot.matches_id(&id));
@@ -99,18 +100,19 @@ impl ResticRepository {
         mut stream: impl AsyncRead + Unpin,
         completion: impl Future<Output = Result<(), String>>,
     ) -> Result<(String, u64), ResticError> {
-        // restic treats EOF on stdin as the end of the data, and would save a truncated snapshot. `input` is declared
-        // first so that it is dropped after restic is killed, even if the whole future is dropped.
-        let mut input;
+        // restic treats EOF on stdin as the end of the data, so closing stdin early would make it save a truncated
+        // snapshot. Locals are dropped in reverse order, and `open_stdin` is declared before `process`. Even if this
+        // future is cancelled, restic is therefore killed before its stdin is closed.
+        let mut open_stdin;
         let spec =
             CommandSpec::new(&["backup", "--stdin", "--stdin-filename", name]).with_args(label);
         let (mut process, stdin, stdout) = self.spawn(&spec).await?;
-        input = Some(stdin);
-        let stream_wait = StreamWait::default();
+        open_stdin = Some(stdin);
+        let stream_wait = StallSuspension::default();
         let write_input = async {
             let (mut chunk, mut bytes) = (vec![0; CHUNK_BYTES], 0);
-            while let Some(stdin) = &mut input {
-                let read = stream_wait.track(stream.read(&mut chunk)).await;
+            while let Some(stdin) = &mut open_stdin {
+                let read = stream_wait.suspend_during(stream.read(&mut chunk)).await;
                 let length = read.map_err(ResticError::io("reading the backup input"))?;
                 if length == 0 {
                     break;
@@ -121,11 +123,11 @@ impl ResticRepository {
                 }
                 bytes += length as u64;
             }
-            stream_wait.track(completion).await.map_err(ResticError::Stream)?;
+            stream_wait.suspend_during(completion).await.map_err(ResticError::Stream)?;
             if bytes == 0 {
                 return Err(ResticError::Stream("there was no output to store".to_owned()));
             }
-            input = None;
+            open_stdin = None;
             Ok(bytes)
         };
         let wait_for_id = async {

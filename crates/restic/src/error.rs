@@ -164,7 +164,8 @@ pub(crate) fn proves_damage(line: &str) -> bool {
 }
 
 /// Removes the name of the user's file from an error line of `restore` or `check`. `restore` does not quote the path,
-/// so any part of a name after `: ` remains. The same applies after `; `, which separates the lines.
+/// so a name that contains `: ` is removed only up to that point. The same applies to `; `, at which the caller has
+/// split the lines.
 fn strip_file_name(line: &str) -> String {
     if let Some(rest) = line.strip_prefix("ignoring error for ") {
         let (path, cause) = rest.split_once(": ").unwrap_or((rest, ""));
@@ -201,7 +202,7 @@ pub(crate) fn is_skipped_file(line: &str) -> bool {
 }
 
 /// Returns whether the line is useless in an error message, such as the function and file names of a Go stack trace.
-pub(crate) fn is_noise(line: &str) -> bool {
+pub(crate) fn is_irrelevant_line(line: &str) -> bool {
     !line.contains(' ') || line.contains(".go:") || line.starts_with("Is there a repository")
 }
 

@@ -5,7 +5,7 @@ use tokio::io::AsyncWriteExt as _;
 
 use crate::error::ResticError;
 use crate::process::{CommandSpec, read_stdout};
-use crate::progress::StreamWait;
+use crate::progress::StallSuspension;
 use crate::repository::ResticRepository;
 
 /// An entry of `key list --json`.
@@ -22,14 +22,14 @@ impl ResticRepository {
         Self { password: password.to_owned(), ..self.clone() }
     }
 
-    /// Adds `password` to the repository. Returns false if the repository already accepts it, in which case the
-    /// password of `self` is not needed.
+    /// Adds `password` to the repository. Returns false if the repository already accepts `password`; that case
+    /// succeeds even if this handle's own password is wrong.
     pub async fn add_password(&self, password: &str) -> Result<bool, ResticError> {
         if self.accepts_password(password).await? {
             return Ok(false);
         }
-        // restic holds a lock while it derives the key. At low priority on a busy host, it would block other runs for a
-        // long time.
+        // restic holds a repository lock during the CPU-intensive key derivation. At low priority on a busy host, that
+        // lock would block other runs for a long time, so normal priority is used.
         let repository = Self { low_priority: false, ..self.clone() };
         Box::pin(repository.retry_while_locked(|| repository.add_key(password))).await?;
         Ok(true)
@@ -75,7 +75,7 @@ impl ResticRepository {
         // exited and reports the cause itself.
         let _ = stdin.write_all(password.as_bytes()).await;
         drop(stdin);
-        let stream_wait = StreamWait::default();
+        let stream_wait = StallSuspension::default();
         let (exit, _) = tokio::try_join!(process.wait(&stream_wait), read_stdout(stdout))?;
         self.check_exit(exit)
     }

@@ -23,7 +23,7 @@ mod version;
 pub use error::ResticError;
 pub use mounts::check_mounted;
 pub use repository::{ResticRepository, SnapshotRetention};
-pub use snapshot::{ResticSnapshot, SnapshotLabel, SnapshotSet};
+pub use snapshot::{NewSnapshotMetadata, ResticSnapshot, SnapshotSet};
 pub use target::{InvalidTarget, RepositoryTarget};
 pub use version::{MIN_VERSION, check_version};
 

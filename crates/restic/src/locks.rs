@@ -54,7 +54,7 @@ impl LockFile {
             let created = UNIX_EPOCH + time.as_duration().unsigned_abs();
             created.elapsed().is_ok_and(|age| age > STALE_LOCK_AGE)
         };
-        // restic itself ignores the signal.
+        // A restic process ignores SIGHUP, so only processes with other names are at risk.
         let is_unrelated = |name: String| !name.starts_with("restic");
         nix::unistd::gethostname().is_ok_and(|hostname| hostname == *self.hostname)
             && !self.time.parse().is_ok_and(is_stale)

@@ -4,9 +4,11 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Fails if the storage of a local repository is known to be absent: a configured mount point at or above it is not
-/// mounted, or `required_dir`, which contained backups earlier, is missing. If this check passes, restic may create all
-/// missing directories. `machine` names this host in errors. This function blocks.
+/// Fails if the storage of a local repository is known to be absent. That is the case if a configured mount point at or
+/// above `repository` is not mounted, or if `required_dir`, a directory that contained backups earlier, is missing.
+///
+/// If this check passes, restic may create all missing directories. `machine` names this host in errors. This function
+/// blocks.
 pub fn check_mounted(
     repository: &Path,
     required_dir: Option<&Path>,

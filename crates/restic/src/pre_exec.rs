@@ -47,7 +47,8 @@ impl BindMount {
         // Slave propagation applies the host's unmounts here too, so this namespace does not keep file systems busy.
         mount(NONE, c"/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
         mount(Some(&*self.source), &*self.target, NONE, MsFlags::MS_BIND, NONE)?;
-        // A running workload could replace a directory that restic just saw with a symlink to the host's files.
+        // The mount does not follow symlinks. Otherwise a running workload could replace a directory with a symlink
+        // just after restic has inspected it, and make restic back up the host's files.
         let restrictions =
             MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         let remount = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | restrictions | NOSYMFOLLOW;

@@ -15,10 +15,11 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 
 use crate::error::{
-    ResticError, is_config_retry, is_futile_retry, is_noise, is_skipped_file, proves_damage,
+    ResticError, is_config_retry, is_futile_retry, is_irrelevant_line, is_skipped_file,
+    proves_damage,
 };
 use crate::pre_exec::{BindMount, ChildSetup};
-use crate::progress::{StreamWait, wait_for_stall};
+use crate::progress::{StallSuspension, wait_for_stall};
 use crate::repository::ResticRepository;
 use crate::target::StorageBackend;
 use crate::version::check_version;
@@ -50,7 +51,8 @@ const MAX_STDERR_LINES: usize = 6;
 #[derive(Clone, Default)]
 pub struct CommandSpec<'a> {
     pub args: Vec<&'a OsStr>,
-    /// The caller is waiting to learn whether the target is reachable, so restic is not allowed to retry.
+    /// Whether this run is a *probe*: the caller is waiting to learn whether the target is reachable, so restic is not
+    /// allowed to retry.
     pub is_probe: bool,
     /// A directory to bind-mount as [`crate::SNAPSHOT_DIR_NAME`] in restic's working directory.
     pub source_dir: Option<&'a Path>,
@@ -80,7 +82,7 @@ pub struct ResticExit {
     /// The last lines of stderr.
     pub message: String,
     /// Whether restic failed to read or write a file. Files that vanished during the run do not count.
-    pub skipped_files: bool,
+    pub has_skipped_files: bool,
 }
 
 impl ResticRepository {
@@ -144,7 +146,7 @@ impl ResticRepository {
             Some(work_dir) => command.arg("--cache-dir").arg(work_dir.join("cache")),
             None => command.arg("--no-cache"),
         };
-        if let Some(limit) = self.limit_kib.filter(|_| self.low_priority) {
+        if let Some(limit) = self.bandwidth_limit_kib.filter(|_| self.low_priority) {
             command.args([format!("--limit-upload={limit}"), format!("--limit-download={limit}")]);
         }
         if let Some(source) = spec.source_dir {
@@ -177,7 +179,7 @@ impl ResticRepository {
         spec: &CommandSpec<'_>,
     ) -> Result<(ResticExit, String), ResticError> {
         let (mut process, _, stdout) = self.spawn(spec).await?;
-        let stream_wait = StreamWait::default();
+        let stream_wait = StallSuspension::default();
         tokio::try_join!(process.wait(&stream_wait), read_stdout(stdout))
     }
 
@@ -188,7 +190,7 @@ impl ResticRepository {
     }
 
     pub(crate) fn check_exit(&self, exit: ResticExit) -> Result<(), ResticError> {
-        if exit.status.success() && !exit.skipped_files {
+        if exit.status.success() && !exit.has_skipped_files {
             return Ok(());
         }
         let mut message =
@@ -214,7 +216,7 @@ impl ResticRepository {
 
 impl ResticProcess<'_> {
     /// Waits for restic to exit. Kills it if it stalls or starts futile retries.
-    pub async fn wait(&mut self, stream_wait: &StreamWait) -> Result<ResticExit, ResticError> {
+    pub async fn wait(&mut self, stream_wait: &StallSuspension) -> Result<ResticExit, ResticError> {
         let Self { repository, child, stderr, is_probe } = self;
         let timeout = repository.stall_timeout;
         let timeout = if *is_probe { timeout.min(PROBE_TIMEOUT) } else { timeout };
@@ -233,7 +235,7 @@ impl ResticProcess<'_> {
         let StderrTail { lines, skipped_files } = tail;
         let message = Vec::from(lines).join("; ");
         match status {
-            Some(status) => Ok(ResticExit { status, message, skipped_files }),
+            Some(status) => Ok(ResticExit { status, message, has_skipped_files: skipped_files }),
             None => {
                 self.kill().await;
                 let message = if message.is_empty() { message } else { format!(": {message}") };
@@ -285,7 +287,7 @@ impl StderrTail {
     fn push(&mut self, line: &str) {
         let message = serde_json::from_str::<serde_json::Value>(line).ok();
         let message = message.as_ref().and_then(|json| json.get("message")?.as_str());
-        for line in message.unwrap_or(line).lines().filter(|line| !is_noise(line)) {
+        for line in message.unwrap_or(line).lines().filter(|line| !is_irrelevant_line(line)) {
             let line: String = line.replace("Fatal: ", "").chars().take(MAX_LINE_CHARS).collect();
             if !self.lines.contains(&line) {
                 self.lines.push_back(line);

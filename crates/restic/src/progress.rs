@@ -16,10 +16,10 @@ const POLLS_PER_TIMEOUT: u32 = 10;
 /// A flag that suspends stall detection while restic waits for the producer or consumer of a stream. The stream's owner
 /// is responsible for that timeout.
 #[derive(Default)]
-pub struct StreamWait(AtomicBool);
+pub struct StallSuspension(AtomicBool);
 
-impl StreamWait {
-    pub async fn track<T>(&self, stream_io: impl Future<Output = T>) -> T {
+impl StallSuspension {
+    pub async fn suspend_during<T>(&self, stream_io: impl Future<Output = T>) -> T {
         self.0.store(true, Ordering::Relaxed);
         let result = stream_io.await;
         self.0.store(false, Ordering::Relaxed);
@@ -28,7 +28,7 @@ impl StreamWait {
 }
 
 /// Completes once the process has made no I/O or CPU progress for `timeout`.
-pub async fn wait_for_stall(pid: u32, timeout: Duration, stream_wait: &StreamWait) {
+pub async fn wait_for_stall(pid: u32, timeout: Duration, stream_wait: &StallSuspension) {
     let (mut bytes, mut ticks, mut last_progress) = (0, 0, Instant::now());
     while last_progress.elapsed() < timeout {
         tokio::time::sleep(timeout / POLLS_PER_TIMEOUT).await;

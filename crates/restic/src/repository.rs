@@ -27,7 +27,7 @@ pub struct ResticRepository {
     pub(crate) version_hint: OnceCell<Option<String>>,
     pub(crate) work_dir: Option<PathBuf>,
     pub(crate) low_priority: bool,
-    pub(crate) limit_kib: Option<u32>,
+    pub(crate) bandwidth_limit_kib: Option<u32>,
     pub(crate) stall_timeout: Duration,
 }
 
@@ -53,7 +53,7 @@ impl ResticRepository {
             version_hint: OnceCell::new(),
             work_dir: None,
             low_priority: false,
-            limit_kib: None,
+            bandwidth_limit_kib: None,
             stall_timeout: DEFAULT_STALL_TIMEOUT,
         }
     }
@@ -72,7 +72,7 @@ impl ResticRepository {
     /// Limits the upload and download rates of low-priority runs, each in KiB per second. Other runs are not limited,
     /// because a service is waiting for them.
     pub fn with_bandwidth_limit(self, limit_kib: Option<u32>) -> Self {
-        Self { limit_kib, ..self }
+        Self { bandwidth_limit_kib: limit_kib, ..self }
     }
 
     /// Uses this binary instead of the `restic` in `PATH`.
@@ -100,7 +100,7 @@ impl ResticRepository {
     }
 
     /// Initializes the repository if it does not exist, and lists its snapshots.
-    pub async fn open(&self) -> Result<Vec<ResticSnapshot>, ResticError> {
+    pub async fn open_or_init(&self) -> Result<Vec<ResticSnapshot>, ResticError> {
         match self.snapshots().await {
             Err(ResticError::Missing { .. }) => {}
             result => return result,
@@ -134,7 +134,7 @@ impl ResticRepository {
     }
 
     /// Forgets the snapshots with these ids, regardless of their host and tags.
-    pub async fn remove(&self, ids: &[String]) -> Result<(), ResticError> {
+    pub async fn forget_by_id(&self, ids: &[String]) -> Result<(), ResticError> {
         self.run_locked(&CommandSpec::new(&["forget", "--"]).with_args(ids)).await.map(drop)
     }
 

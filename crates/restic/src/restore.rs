@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::error::ResticError;
 use crate::process::CommandSpec;
-use crate::progress::StreamWait;
+use crate::progress::StallSuspension;
 use crate::repository::ResticRepository;
 
 const CHUNK_BYTES: usize = 64 << 10;
@@ -63,7 +63,7 @@ impl ResticRepository {
         bytes: &mut u64,
     ) -> Result<(), ResticError> {
         let (mut process, _, mut stdout) = self.spawn(spec).await?;
-        let stream_wait = StreamWait::default();
+        let stream_wait = StallSuspension::default();
         let copy = async {
             let mut chunk = vec![0; CHUNK_BYTES];
             let sink_error =
@@ -75,7 +75,10 @@ impl ResticRepository {
                     return sink.flush().await.map_err(sink_error);
                 }
                 *bytes += length as u64;
-                stream_wait.track(sink.write_all(&chunk[..length])).await.map_err(sink_error)?;
+                stream_wait
+                    .suspend_during(sink.write_all(&chunk[..length]))
+                    .await
+                    .map_err(sink_error)?;
             }
         };
         let (exit, ()) = tokio::try_join!(process.wait(&stream_wait), copy)?;

@@ -15,7 +15,7 @@ const SHORT_ID_LEN: usize = 8;
 
 /// The metadata to attach to a new snapshot.
 #[derive(Clone, Copy, Debug)]
-pub struct SnapshotLabel<'a> {
+pub struct NewSnapshotMetadata<'a> {
     pub host: &'a str,
     /// The backup method, as a single word.
     pub method: &'a str,
@@ -49,8 +49,8 @@ pub struct ResticSnapshot {
     pub(crate) original_id: String,
 }
 
-impl SnapshotLabel<'_> {
-    pub(crate) fn args(&self, bytes: Option<u64>) -> Vec<String> {
+impl NewSnapshotMetadata<'_> {
+    pub(crate) fn to_restic_args(&self, bytes: Option<u64>) -> Vec<String> {
         let kind = if self.is_set_aside { SET_ASIDE_TAG } else { ROUTINE_TAG };
         let mut tags = vec![kind.to_owned(), format!("{METHOD_TAG_PREFIX}{}", self.method)];
         tags.extend(bytes.map(size_tag));
@@ -59,7 +59,7 @@ impl SnapshotLabel<'_> {
 }
 
 impl SnapshotSet {
-    pub(crate) fn args(&self) -> Vec<String> {
+    pub(crate) fn to_restic_args(&self) -> Vec<String> {
         let time = i64::try_from(self.at_ms)
             .ok()
             .and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());

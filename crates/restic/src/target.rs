@@ -87,14 +87,14 @@ impl RepositoryTarget {
     }
 
     /// Returns the path if the target is a local directory.
-    pub fn path(&self) -> Option<&Path> {
+    pub fn local_path(&self) -> Option<&Path> {
         matches!(self.backend, StorageBackend::Path).then(|| Path::new(&self.address))
     }
 
     /// Fails if the target is a local path on tmpfs, where backups would not survive a reboot. For any other local
     /// path, returns the nearest existing directory with symbolic links resolved. This blocks if a file server hangs.
     pub fn check_persistent(&self) -> io::Result<Option<PathBuf>> {
-        let mut ancestors = self.path().into_iter().flat_map(Path::ancestors);
+        let mut ancestors = self.local_path().into_iter().flat_map(Path::ancestors);
         let Some(existing) = ancestors.find_map(|path| path.canonicalize().ok()) else {
             return Ok(None);
         };
@@ -186,10 +186,12 @@ impl SftpConfig {
         Ok(Self { user: user.to_owned(), host: host.to_owned(), port, private_key, known_hosts })
     }
 
-    /// Builds the value of restic's `sftp.command` option. The arguments are file descriptors that are open in restic.
-    /// ssh closes inherited descriptors, so it reopens them through its parent's `/proc` entry. The host's ssh
-    /// configuration, keys and agents are ignored. ssh writes its errors directly to restic's stderr, because restic
-    /// may exit before it forwards them.
+    /// Builds the value of restic's `sftp.command` option. The host's ssh configuration, keys and agents are ignored.
+    ///
+    /// `private_key` and `known_hosts` are file descriptors that are open in restic. ssh closes inherited descriptors,
+    /// so it reopens them through restic's `/proc` entry.
+    ///
+    /// ssh also writes its errors directly to restic's stderr, because restic may exit before it has forwarded them.
     pub fn ssh_command(&self, private_key: i32, known_hosts: i32) -> String {
         let Self { user, host, port, .. } = self;
         format!(

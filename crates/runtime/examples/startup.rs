@@ -2,7 +2,7 @@
 //!
 //! Run as root:
 //! `cargo build -p cluster-runtime --bins && cargo run -p cluster-runtime --features testing --example startup [libcontainer|runc]`
-//! The shim binary must be in the parent of the example's directory.
+//! The example looks for `cluster-shim` one directory above its own binary, as in `target/debug`.
 //!
 //! xtask refers to this example by name (`build_with_test_features`), so a rename must be made there too.
 

@@ -64,21 +64,21 @@ impl LogSnapshot {
         let is_bookmarked = |file: &LogFile| from.is_some_and(|from| from.file == file.start_time);
         for _ in 0..MAX_OPEN_ATTEMPTS {
             let newest = newest_file(&dir)?;
-            let current = LogFile::open(&dir.log(0))?;
+            let current = LogFile::open(&dir.log_path(0))?;
             if current.as_ref().is_some_and(is_bookmarked) {
                 return Ok(Self {
                     files: Vec::from_iter(current),
                     line_numbers: LineNumbers::default(),
                 });
             }
-            let (mut files, mut missing) = (Vec::from_iter(current), 0);
+            let (mut files, mut missing_in_a_row) = (Vec::from_iter(current), 0);
             // During a rotation one file name may be missing, and one file may appear under two names.
-            for age in 1.. {
-                if missing == 2 || files.last().is_some_and(is_bookmarked) {
+            for rotation_index in 1.. {
+                if missing_in_a_row == 2 || files.last().is_some_and(is_bookmarked) {
                     break;
                 }
-                let older = LogFile::open(&dir.log(age))?;
-                missing = if older.is_some() { 0 } else { missing + 1 };
+                let older = LogFile::open(&dir.log_path(rotation_index))?;
+                missing_in_a_row = if older.is_some() { 0 } else { missing_in_a_row + 1 };
                 files.extend(older);
             }
             files.dedup_by_key(|file| file.start_time);
@@ -92,18 +92,18 @@ impl LogSnapshot {
     }
 
     /// Returns the position of the first record at or after the given time, or `None` if the log is empty.
-    pub fn find(&self, unix_nanos: u64) -> io::Result<Option<(LogBookmark, MissedRecords)>> {
+    pub fn seek_time(&self, unix_nanos: u64) -> io::Result<Option<(LogBookmark, MissedRecords)>> {
         let Some(file) = self.files.iter().rfind(|file| file.start_time < unix_nanos) else {
             return Ok(self.files.first().map(|oldest| {
-                let start = self.file_start(oldest, 0);
-                let is_all_newer = self
+                let start = self.bookmark_at_start(oldest, 0);
+                let log_began_later = self
                     .line_numbers
                     .log_start_time()
                     .is_none_or(|start_time| start_time >= unix_nanos);
-                (start, (is_all_newer || start.number == 0).then_some(start.number))
+                (start, (log_began_later || start.number == 0).then_some(start.number))
             }));
         };
-        let mut position = self.file_start(file, 0);
+        let mut position = self.bookmark_at_start(file, 0);
         loop {
             let records = self.read(position, 1 << 20)?;
             let older = records.iter().take_while(|(line, _)| line.unix_nanos < unix_nanos);
@@ -115,19 +115,19 @@ impl LogSnapshot {
     }
 
     /// Returns the position to resume from: `position` itself or, if its file was deleted, the start of the next file.
-    pub fn resume(&self, position: LogBookmark) -> (LogBookmark, MissedRecords) {
+    pub fn resume_position(&self, position: LogBookmark) -> (LogBookmark, MissedRecords) {
         // A power failure may lose the newest file and leave older ones.
         match self.files.iter().find(|file| file.start_time > position.file) {
             Some(next) if self.files.iter().all(|file| file.start_time != position.file) => {
                 let number = self.line_numbers.records_before(next.start_time);
                 let missed = number.and_then(|number| number.checked_sub(position.number));
-                (self.file_start(next, position.number), missed)
+                (self.bookmark_at_start(next, position.number), missed)
             }
             _ => (position, Some(0)),
         }
     }
 
-    /// Reads the records after a position from [`Self::find`] or [`Self::resume`], each paired with the position after
+    /// Reads the records after a position from [`Self::find`] or [`Self::resume_position`], each paired with the position after
     /// it. Stops once at least `bytes` bytes were read, or at the end of the log.
     pub fn read(
         &self,
@@ -137,7 +137,7 @@ impl LogSnapshot {
         let (mut records, mut bytes_read) = (Vec::new(), 0);
         for file in self.files.iter().skip_while(move |file| file.start_time != position.file) {
             if file.start_time != position.file {
-                position = self.file_start(file, position.number);
+                position = self.bookmark_at_start(file, position.number);
             }
             while position.offset < file.length {
                 if bytes_read >= bytes {
@@ -169,7 +169,7 @@ impl LogSnapshot {
     }
 
     /// Returns the total number of records after `position`.
-    pub fn count(&self, mut position: LogBookmark) -> io::Result<u64> {
+    pub fn count_records_after(&self, mut position: LogBookmark) -> io::Result<u64> {
         let mut count = 0;
         loop {
             let records = self.read(position, 1 << 20)?;
@@ -182,7 +182,7 @@ impl LogSnapshot {
         self.files.iter().map(|file| file.length).sum()
     }
 
-    fn file_start(&self, file: &LogFile, default_number: u64) -> LogBookmark {
+    fn bookmark_at_start(&self, file: &LogFile, default_number: u64) -> LogBookmark {
         let number = self.line_numbers.records_before(file.start_time).unwrap_or(default_number);
         LogBookmark { file: file.start_time, offset: 0, number }
     }
@@ -202,12 +202,13 @@ impl LogFile {
     }
 }
 
-/// Returns the age and the start time of the newest file that has a record. Every rotation changes the result. The
-/// current file alone would not show that, because it is empty after each rotation.
+/// Returns the rotation index (0 for `log`, 1 for `log.1`) and the start time of the newest file that has a record.
+/// Callers compare two results to detect a rotation. Comparing only `log` would miss rotations, because that file is
+/// empty after each one.
 fn newest_file(dir: &ContainerDir) -> io::Result<Option<(u32, u64)>> {
-    for age in [0, 1] {
-        if let Some(file) = LogFile::open(&dir.log(age))? {
-            return Ok(Some((age, file.start_time)));
+    for rotation_index in [0, 1] {
+        if let Some(file) = LogFile::open(&dir.log_path(rotation_index))? {
+            return Ok(Some((rotation_index, file.start_time)));
         }
     }
     Ok(None)
@@ -222,10 +223,10 @@ fn first_timestamp(records: &[u8]) -> Option<u64> {
 pub fn link_log(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let name = entry?.file_name();
-        let age = name.to_str().and_then(|name| name.strip_prefix("log."));
+        let rotation_suffix = name.to_str().and_then(|name| name.strip_prefix("log."));
         if name == "log"
             || name == line_numbers::FILE_NAME
-            || age.is_some_and(|n| n.parse::<u32>().is_ok())
+            || rotation_suffix.is_some_and(|n| n.parse::<u32>().is_ok())
         {
             fs::hard_link(from.join(&name), to.join(&name))?;
         }

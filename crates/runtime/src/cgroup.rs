@@ -101,10 +101,12 @@ impl CgroupHierarchies {
     /// Speeds up process migrations between cgroups for about the next 10 ms.
     ///
     /// A write to `cgroup.procs` briefly blocks all forks and exits on the host. The first writer waits for an RCU
-    /// grace period (5 to 15 ms); writers that follow soon after do not. Moving this process into its current cgroup
-    /// changes nothing but starts that wait. The wait then overlaps with other work that does not touch cgroups,
-    /// instead of delaying a container's start. Assumes that no thread of this process was moved to another cgroup,
-    /// because the write would move it back.
+    /// grace period (5 to 15 ms); writers that follow soon after do not.
+    ///
+    /// This method becomes that first writer by moving this process into the cgroup that it is already in. The wait
+    /// then overlaps with other work, instead of delaying a container's start.
+    ///
+    /// *Assumes*: no thread of this process was moved to another cgroup, because the write would move that thread back.
     pub fn warm_up_migration(&self) -> io::Result<()> {
         let pid = std::process::id().to_string();
         let procs_file = self.find_procs_file(&fs::read_to_string("/proc/self/cgroup")?, &pid);
@@ -144,11 +146,11 @@ impl Cgroup {
     }
 
     /// Returns the cgroup's directory for a controller, if that controller is mounted as cgroup v1.
-    fn v1(&self, controller: &str) -> Option<PathBuf> {
+    fn v1_dir(&self, controller: &str) -> Option<PathBuf> {
         self.hierarchies.v1.get(controller).map(|mount| self.path_in_mount(mount))
     }
 
-    fn v2(&self) -> Option<PathBuf> {
+    fn v2_dir(&self) -> Option<PathBuf> {
         self.hierarchies.v2.as_deref().map(|mount| self.path_in_mount(mount))
     }
 
@@ -157,8 +159,8 @@ impl Cgroup {
     pub fn membership_dir(&self) -> Option<(Option<&'static str>, PathBuf)> {
         // With these controllers, a process can join a new child cgroup without any configuration.
         let controllers = ["pids", "freezer", "devices"].into_iter();
-        let v1 = controllers.filter_map(|name| Some((Some(name), self.v1(name)?)));
-        v1.chain(self.v2().map(|dir| (None, dir))).find(|(_, dir)| dir.is_dir())
+        let v1 = controllers.filter_map(|name| Some((Some(name), self.v1_dir(name)?)));
+        v1.chain(self.v2_dir().map(|dir| (None, dir))).find(|(_, dir)| dir.is_dir())
     }
 
     /// Returns the cgroup's directory in every hierarchy, whether or not it exists.
@@ -189,8 +191,9 @@ impl Cgroup {
     }
 
     /// Returns a process's cgroup relative to this one, if the process is in a nested cgroup that the container
-    /// created. This matters only with cgroup v2, where a cgroup that delegates controllers accepts no processes.
-    pub fn nested_path(&self, pid: u32) -> Option<String> {
+    /// created. With cgroup v2, a cgroup that delegates controllers to its children accepts no processes, so an exec
+    /// must join the nested cgroup instead. Returns `None` with cgroup v1.
+    pub fn nested_cgroup_path(&self, pid: u32) -> Option<String> {
         if !self.hierarchies.is_unified() {
             return None;
         }
@@ -200,7 +203,7 @@ impl Cgroup {
     /// Creates the cgroup and its ancestors with cgroup v2; with v1 this is left to the backend. Concurrent calls are
     /// safe, whereas concurrent creation by libcontainer fails for all but the first caller.
     pub fn create_dirs(&self) -> io::Result<()> {
-        match self.v2().filter(|_| self.hierarchies.is_unified()) {
+        match self.v2_dir().filter(|_| self.hierarchies.is_unified()) {
             Some(dir) => fs::create_dir_all(dir),
             None => Ok(()),
         }
@@ -208,7 +211,7 @@ impl Cgroup {
 
     /// Moves this process into the cgroup of the container's init process, in every hierarchy that has the container.
     pub fn enter(&self, init_pid: u32) -> io::Result<()> {
-        let nested = self.nested_path(init_pid).unwrap_or_default();
+        let nested = self.nested_cgroup_path(init_pid).unwrap_or_default();
         let dirs = self.dirs().into_iter().filter(|dir| dir.is_dir());
         let procs_files: Vec<_> = dirs.map(|dir| dir.join(&nested).join("cgroup.procs")).collect();
         if procs_files.is_empty() {

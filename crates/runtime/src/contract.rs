@@ -1,6 +1,6 @@
 //! Contract tests: the behaviour required of every runtime, as test cases that run on any implementation.
 //!
-//! A case takes a [`TestBench`], which creates runtime instances and describes their environment.
+//! A case takes a [`TestBench`], the test fixture that creates runtime instances and describes their environment.
 //! [`contract_tests!`](crate::contract_tests) generates one test for each case that a runtime must pass. A runtime
 //! omits the groups of cases that need capabilities that it lacks (see
 //! [`RuntimeCapabilities`](crate::RuntimeCapabilities)).

@@ -28,17 +28,17 @@ pub struct ContainerCounters {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CpuCounters {
     /// Total CPU time.
-    pub total: u64,
+    pub total_nanos: u64,
     /// CPU time in user mode.
-    pub user: u64,
+    pub user_nanos: u64,
     /// CPU time in kernel mode.
-    pub system: u64,
+    pub system_nanos: u64,
     /// Number of CFS quota periods in which the container was runnable.
     pub periods: u64,
     /// Number of periods in which the container was throttled.
     pub throttled_periods: u64,
     /// Total time for which the container was throttled.
-    pub throttled: u64,
+    pub throttled_nanos: u64,
 }
 
 /// Memory counters of a container. Sizes are in bytes.

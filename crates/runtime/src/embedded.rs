@@ -99,8 +99,8 @@ impl EmbeddedRuntime {
         }
         let hierarchies = CgroupHierarchies::detect()
             .map_err(io_error("read", Path::new("/proc/self/mountinfo")))?;
-        let shim_binary = ShimBinary::find(config.shim.as_deref())?;
-        let create_permits = Semaphore::new(config.concurrent_starts.max(1));
+        let shim_binary = ShimBinary::find(config.shim_path.as_deref())?;
+        let create_permits = Semaphore::new(config.max_concurrent_creates.max(1));
         let events = broadcast::channel(EVENT_BACKLOG).0;
         Ok(Self {
             inner: Arc::new(EmbeddedInner {
@@ -115,12 +115,12 @@ impl EmbeddedRuntime {
     }
 
     fn entry(&self, id: &ContainerId) -> Result<Arc<ContainerEntry>> {
-        self.inner.get(id).ok_or_else(|| RuntimeError::NotFound { id: id.clone() })
+        self.inner.find_entry(id).ok_or_else(|| RuntimeError::NotFound { id: id.clone() })
     }
 }
 
 impl EmbeddedInner {
-    fn get(&self, id: &ContainerId) -> Option<Arc<ContainerEntry>> {
+    fn find_entry(&self, id: &ContainerId) -> Option<Arc<ContainerEntry>> {
         self.lock_entries().get(id).cloned()
     }
 
@@ -169,8 +169,9 @@ impl EmbeddedInner {
         Ok(entry.clone())
     }
 
-    /// Returns whether `spec` is a toolbox (debug container) through which its target container could reach the node's
-    /// files. `options.beside` is the PID of the target.
+    /// Returns whether `spec` is a toolbox (debug container) that its target container could ptrace. While it starts, a
+    /// toolbox still has the node's root directory, so tracing it would expose the node's files. `options.beside` is
+    /// the PID of the target.
     fn is_traceable_toolbox(&self, spec: &ContainerSpec) -> bool {
         let Some(pid) = spec.options.beside else { return false };
         // A toolbox gets the profile of the container that it joins.
@@ -193,7 +194,7 @@ impl EmbeddedInner {
             return Err(invalid(InvalidSpec::new("options.beside", TOOLBOX_TRACEABLE)));
         }
         // An earlier runtime instance may have left a directory for this ID. Recover it first.
-        if self.get(&spec.id).is_none() && self.container_dir(&spec.id).path().exists() {
+        if self.find_entry(&spec.id).is_none() && self.container_dir(&spec.id).path().exists() {
             recover::recover_container(&self, &spec.id).await?;
         }
         let (entry, _guard) = loop {
@@ -221,7 +222,8 @@ impl EmbeddedInner {
     }
 
     async fn start(self: Arc<Self>, id: ContainerId) -> Result<StartedContainer> {
-        let entry = self.get(&id).ok_or_else(|| RuntimeError::NotFound { id: id.clone() })?;
+        let entry =
+            self.find_entry(&id).ok_or_else(|| RuntimeError::NotFound { id: id.clone() })?;
         let _guard = entry.lifecycle_lock.lock().await;
         match entry.phase() {
             EntryPhase::Visible(ContainerState::Running) => return entry.to_started(),
@@ -244,7 +246,7 @@ impl EmbeddedInner {
     }
 
     async fn remove(self: Arc<Self>, id: ContainerId, force: bool) -> Result<()> {
-        let Some(entry) = self.get(&id) else { return Ok(()) };
+        let Some(entry) = self.find_entry(&id) else { return Ok(()) };
         let _guard = entry.lifecycle_lock.lock().await;
         match entry.phase() {
             EntryPhase::Removed | EntryPhase::Creating => return Ok(()),
@@ -279,13 +281,13 @@ impl EmbeddedInner {
                 Err(error) => error,
             };
         // The shim has exited or is exiting, but its container may still be running.
-        if entry.exit().is_some() {
+        if entry.exit_status().is_some() {
             return Ok(());
         }
         match entry.signal_directly(signal) {
             true => Ok(()),
             // The container has exited, and the watcher is about to record its exit status.
-            false if entry.is_dead() => Ok(()),
+            false if entry.is_init_dead() => Ok(()),
             false => Err(shim_error),
         }
     }
@@ -346,7 +348,7 @@ impl Runtime for EmbeddedRuntime {
             exec_reaper: self.inner.config.backend == OciBackend::Libcontainer,
             stats: true,
             update: true,
-            oom: true,
+            detects_oom: true,
             create_start_split: true,
             real_processes: true,
             survives_restart: true,
@@ -374,7 +376,7 @@ impl Runtime for EmbeddedRuntime {
 
     async fn signal(&self, id: &ContainerId, signal: Signal) -> Result<()> {
         let entry = self.entry(id)?;
-        if entry.exit().is_some() {
+        if entry.exit_status().is_some() {
             return Ok(());
         }
         self.inner.signal(&entry, signal).await
@@ -389,7 +391,7 @@ impl Runtime for EmbeddedRuntime {
     }
 
     async fn inspect(&self, id: &ContainerId) -> Result<Option<ObservedContainer>> {
-        Ok(self.inner.get(id).and_then(|entry| entry.to_observed()))
+        Ok(self.inner.find_entry(id).and_then(|entry| entry.to_observed()))
     }
 
     async fn list(&self, labels: &BTreeMap<String, String>) -> Result<Vec<ObservedContainer>> {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::legacy::RefusalKind;
+use crate::legacy::ShimErrorClass;
 use crate::spec::{ContainerId, InvalidSpec};
 
 /// Result of a runtime call.
@@ -99,21 +99,21 @@ impl RuntimeError {
     /// Returns the exit code that a shell would use for a command that did not run: 127 if it was not found, and 126
     /// for any other refusal. Returns `None` if the failure is due to the container or the node.
     pub fn shell_exit_code(&self) -> Option<u8> {
-        self.refusal_kind().map(|kind| if kind.is_not_found { 127 } else { 126 })
+        self.classify_refusal().map(|kind| if kind.is_not_found { 127 } else { 126 })
     }
 
     /// Returns whether the command is missing or cannot be executed in the container, so that the node is not at fault.
     pub fn is_command_error(&self) -> bool {
-        self.refusal_kind().is_some_and(|kind| kind.blames_command)
+        self.classify_refusal().is_some_and(|kind| kind.is_command_error)
     }
 
     /// Whether the shim refused the call because a disk is full.
-    pub fn is_refused_for_full_disk(&self) -> bool {
-        self.refusal_kind().is_some_and(|kind| kind.is_disk_full)
+    pub fn is_disk_full(&self) -> bool {
+        self.classify_refusal().is_some_and(|kind| kind.is_disk_full)
     }
 
-    fn refusal_kind(&self) -> Option<RefusalKind> {
+    fn classify_refusal(&self) -> Option<ShimErrorClass> {
         let Self::Refused { reason, .. } = self else { return None };
-        Some(RefusalKind::from_reason(reason))
+        Some(ShimErrorClass::from_reason(reason))
     }
 }

@@ -24,7 +24,7 @@ pub struct ExecSpec {
     /// (option `attended`); only the first such exec succeeds.
     pub args: Vec<String>,
     /// If set, the exec copies files between the container and its stdio streams instead of running a program.
-    pub copy: Option<CopyFiles>,
+    pub copy_files: Option<CopyFiles>,
     /// Variables added to the container's environment. Later entries take precedence.
     pub env: Vec<(String, String)>,
     /// Overrides the container's working directory.
@@ -32,9 +32,9 @@ pub struct ExecSpec {
     /// Overrides the container's user, in the same format as in the container spec.
     pub user: Option<String>,
     /// Whether the process gets an open stdin. Otherwise its stdin is empty.
-    pub stdin: bool,
+    pub attach_stdin: bool,
     /// If set, the process runs in a terminal of this size, which replaces all three stdio streams.
-    pub terminal: Option<TerminalSize>,
+    pub terminal_size: Option<TerminalSize>,
     /// Whether all descendants are killed when the process exits or `exit` is dropped, even if they have detached from
     /// it. Otherwise only the process itself is killed, and only when `exit` is dropped.
     pub kill_descendants: bool,

@@ -65,7 +65,8 @@ impl BootInstant {
     }
 }
 
-/// Atomically replaces the lease file. It is not synced, because no container survives a power failure. Blocking.
+/// Atomically replaces the lease file. The write is not synced to disk: a power failure also ends the container, so the
+/// lease need not survive one. Blocking.
 pub fn write(file: &Path, renewed_ms: u64) -> io::Result<()> {
     file.parent().map_or(Ok(()), fs::create_dir_all)?;
     let temporary = file.with_file_name(".new");
@@ -80,7 +81,8 @@ pub fn age_ms(file: &Path) -> Option<u64> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
         Err(_) => None,
     };
-    // A renewal time in the future was written during an earlier boot, so it counts as expired.
+    // The clock restarts at each boot. A renewal time in the future therefore comes from an earlier boot, and counts as
+    // expired.
     Some(renewed_ms.and_then(|ms| now_ms().checked_sub(ms)).unwrap_or(u64::MAX))
 }
 

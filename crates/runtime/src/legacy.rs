@@ -1,4 +1,4 @@
-//! Classifies the refusals of shims, whose protocol carries only text.
+//! Classifies a shim's error messages by matching phrases, because the shim protocol carries errors only as text.
 //!
 //! Shims of earlier releases keep running across upgrades, and libcontainer and runc also report errors as text. The phrases
 //! below must therefore not change.
@@ -11,21 +11,21 @@ pub(crate) const CAPABILITY_MISSING: &str = "needs the capability";
 const RUNC_NOT_FOUND: &str = "executable file not found";
 const RUNC_NOT_EXECUTABLE: &str = ": permission denied";
 
-pub(crate) struct RefusalKind {
+pub(crate) struct ShimErrorClass {
     /// The command, or a file that it needs, does not exist.
     pub is_not_found: bool,
     /// The command cannot run in this container on any node.
-    pub blames_command: bool,
+    pub is_command_error: bool,
     pub is_disk_full: bool,
 }
 
-impl RefusalKind {
+impl ShimErrorClass {
     pub fn from_reason(reason: &str) -> Self {
         let has = |phrases: &[&str]| phrases.iter().any(|phrase| reason.contains(phrase));
         let is_not_in_path = has(&[NOT_IN_IMAGE, RUNC_NOT_FOUND]);
         Self {
             is_not_found: is_not_in_path || has(&["no such file or directory"]),
-            blames_command: is_not_in_path
+            is_command_error: is_not_in_path
                 || has(&[NOT_EXECUTABLE, RUNC_NOT_EXECUTABLE])
                 || has(&[WINDOWS_LINES, INTERPRETER_MISSING, CAPABILITY_MISSING]),
             is_disk_full: has(&["No space left on device"]),

@@ -11,7 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 
-pub use self::files::{LogFilePosition, LogFileReader, LogFileStamp, LogFiles};
+pub use self::files::{LogFileFingerprint, LogFilePosition, LogFileReader, LogFiles};
 use crate::error::Result;
 
 /// Maximum length of a record's text. Longer lines are split into `P` records.

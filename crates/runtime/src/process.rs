@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::sys;
 
-/// Length of a clock tick in `/proc`, regardless of the kernel's internal tick rate.
+/// Length of the clock tick (`USER_HZ`) in which `/proc` reports times. It does not depend on the kernel's internal
+/// tick rate.
 const MS_PER_TICK: u64 = 10;
 /// Limits on the number of listed processes and on the length of each command, so that a list fits into one message.
 const MAX_LISTED_PROCESSES: usize = 1000;

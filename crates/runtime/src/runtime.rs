@@ -25,9 +25,9 @@ use crate::status::{
 /// *Guarantees*: containers outlive the runtime instance (if `capabilities().survives_restart`). An exit is reported
 /// only after it is durable, and stays readable until `remove`. An unknown exit code is `None`, never 0.
 ///
-/// *Assumes*: only one runtime instance at a time uses a state directory. The caller manages images: it unpacks them
-/// with `cluster-image`, passes the layer directories, and garbage-collects them with the containers from `list` as
-/// roots. This trait therefore has no methods to pull or collect images.
+/// *Assumes*: only one runtime instance at a time uses a state directory. The caller manages images, so this trait has
+/// no methods to pull or remove them. The caller unpacks an image with `cluster-image`, passes its layer directories,
+/// and keeps the image for as long as a container from `list` uses it.
 ///
 /// *On failure*: a failed `create` leaves nothing behind. Calls with an unknown ID return `NotFound`, except for
 /// `remove`, which succeeds, and `inspect`, which returns `None`.

@@ -39,8 +39,8 @@ pub fn prepare_staging_dir(volume: &Path) -> io::Result<PathBuf> {
             fs::remove_file(entry.path())?
         }
     }
-    // New files would inherit an ACL left by the interrupted attempt. Errors are ignored, because the labels of
-    // security modules cannot be removed.
+    // Remove extended attributes, because new files would inherit an ACL left by an interrupted attempt to populate the
+    // volume. Errors are ignored, because the labels of security modules such as SELinux cannot be removed.
     for name in xattr::list(&staging_dir).into_iter().flatten() {
         let _ = xattr::remove(&staging_dir, name);
     }

@@ -99,8 +99,9 @@ pub struct ShimArgs {
     pub cgroup: PathBuf,
     /// The backend that runs the container.
     pub backend: OciBackend,
-    /// ID of this start attempt. If it differs from the directory's `attempt` file, this shim started too late.
-    pub attempt: String,
+    /// ID of this attempt to start a shim. If the directory's `attempt` file has a different ID, a newer attempt has
+    /// superseded this one, and this shim exits.
+    pub attempt_id: String,
     /// Whether to adopt a running container instead of creating one.
     pub adopt: bool,
     /// Directories with the host's Container Device Interface (CDI) files.
@@ -120,7 +121,7 @@ impl ShimArgs {
             "--backend".into(),
             self.backend.name().into(),
             "--attempt".into(),
-            self.attempt.clone().into(),
+            self.attempt_id.clone().into(),
         ];
         if self.adopt {
             args.push("--adopt".into());
@@ -157,20 +158,20 @@ impl ShimArgs {
             socket: socket.ok_or_else(|| missing("--socket"))?,
             cgroup: cgroup.ok_or_else(|| missing("--cgroup"))?,
             backend,
-            attempt,
+            attempt_id: attempt,
             adopt,
             cdi_dirs,
         })
     }
 }
 
-/// Flag that runs [`hold_cgroup`] instead of a shim. It replaces all other options.
+/// Flag that runs [`keep_cgroup_alive`] instead of a shim. It replaces all other options.
 const HOLD_FLAG: &str = "--hold";
 
 /// Sleeps forever to keep the cgroup of the node's containers alive, because systemd removes an empty cgroup.
-fn hold_cgroup() -> ! {
-    // Use a different process name, so that killing all shims by name spares this process. A killed shim is replaced,
-    // but the exit of this process would terminate the containers.
+fn keep_cgroup_alive() -> ! {
+    // Use a different process name, so that killing all shims by name spares this process. A killed shim is replaced
+    // without harm, whereas the exit of this process would terminate the node's containers.
     let _ = nix::sys::prctl::set_name(c"containers");
     loop {
         nix::unistd::pause();
@@ -180,9 +181,9 @@ fn hold_cgroup() -> ! {
 /// Entry point of the `cluster-shim` binary.
 pub fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|arg| arg == HOLD_FLAG) {
-        hold_cgroup();
+        keep_cgroup_alive();
     }
-    cluster_daemon::panics::record_in_parent_file("shim");
+    cluster_daemon::panics::record_in_inherited_file("shim");
     let result = ShimArgs::parse(std::env::args_os().skip(1))
         .and_then(|options| setup::run(&options).map_err(|error| error.to_string()));
     match result {

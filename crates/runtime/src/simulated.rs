@@ -48,7 +48,7 @@ struct SimulatedRuntimeInner {
     containers: Mutex<BTreeMap<ContainerId, Arc<SimulatedContainer>>>,
     events: broadcast::Sender<RuntimeEvent>,
     create_count: AtomicU64,
-    /// Each call of `start` holds a clone while it is in progress.
+    /// Counts the `start` calls in progress through its reference count: each call holds a clone.
     start_token: Arc<()>,
     peak_starts: AtomicUsize,
     /// Number of events published so far.
@@ -107,12 +107,16 @@ impl SimulatedRuntime {
 
     /// Makes a running container exit as if by itself. Returns `false` if it is not running.
     pub fn simulate_exit(&self, id: &ContainerId, code: Option<u8>, signal: Option<u8>) -> bool {
-        self.inner.get(id).is_ok_and(|container| self.inner.finish(&container, code, signal, false))
+        self.inner
+            .get(id)
+            .is_ok_and(|container| self.inner.record_exit(&container, code, signal, false))
     }
 
     /// Kills a running container as the OOM killer would.
     pub fn simulate_oom_kill(&self, id: &ContainerId) -> bool {
-        self.inner.get(id).is_ok_and(|container| self.inner.finish(&container, None, Some(9), true))
+        self.inner
+            .get(id)
+            .is_ok_and(|container| self.inner.record_exit(&container, None, Some(9), true))
     }
 }
 
@@ -134,7 +138,7 @@ impl SimulatedRuntimeInner {
         let _ = self.events.send(event);
     }
 
-    fn finish(
+    fn record_exit(
         &self,
         container: &SimulatedContainer,
         code: Option<u8>,
@@ -172,7 +176,7 @@ impl Runtime for SimulatedRuntime {
             exec_reaper: false,
             stats: true,
             update: true,
-            oom: true,
+            detects_oom: true,
             create_start_split: true,
             real_processes: false,
             survives_restart: false,
@@ -197,8 +201,8 @@ impl Runtime for SimulatedRuntime {
             }
         }
         let script = self.inner.script();
-        if !script.create_time.is_zero() {
-            tokio::time::sleep(script.create_time).await;
+        if !script.create_duration.is_zero() {
+            tokio::time::sleep(script.create_duration).await;
         }
         let (pid, is_new) = {
             let mut containers = lock(&self.inner.containers);
@@ -233,8 +237,10 @@ impl Runtime for SimulatedRuntime {
         let token = Arc::clone(&self.inner.start_token);
         self.inner.peak_starts.fetch_max(Arc::strong_count(&token) - 1, Ordering::Relaxed);
         let script = self.inner.script();
-        if container.lifecycle().state == ContainerState::Created && !script.start_time.is_zero() {
-            tokio::time::sleep(script.start_time).await;
+        if container.lifecycle().state == ContainerState::Created
+            && !script.start_duration.is_zero()
+        {
+            tokio::time::sleep(script.start_duration).await;
         }
         let now = unix_time_ms();
         let started = container.lifecycle.send_if_modified(|lifecycle| {
@@ -265,7 +271,7 @@ impl Runtime for SimulatedRuntime {
                     if let (Some(inner), Some(container)) =
                         (inner.upgrade(), weak_container.upgrade())
                     {
-                        inner.finish(&container, Some(code), None, false);
+                        inner.record_exit(&container, Some(code), None, false);
                     }
                 });
                 *lock(&container.exit_timer) = Some(timer.abort_handle());
@@ -284,7 +290,7 @@ impl Runtime for SimulatedRuntime {
         let is_fatal = signal == Signal::KILL
             || (!behaviour.ignore_stop && container.lifecycle().state == ContainerState::Running);
         if is_fatal {
-            self.inner.finish(&container, None, Some(signal.number()), false);
+            self.inner.record_exit(&container, None, Some(signal.number()), false);
         }
         Ok(())
     }
@@ -309,7 +315,7 @@ impl Runtime for SimulatedRuntime {
                     action: "be removed without force",
                 });
             }
-            self.inner.finish(&container, None, Some(9), false);
+            self.inner.record_exit(&container, None, Some(9), false);
         }
         if lock(&self.inner.containers).remove(id).is_some() {
             container.lifecycle.send_modify(|lifecycle| lifecycle.removed = true);
@@ -319,7 +325,7 @@ impl Runtime for SimulatedRuntime {
     }
 
     async fn inspect(&self, id: &ContainerId) -> Result<Option<ObservedContainer>> {
-        Ok(self.inner.get(id).ok().map(|container| container.observed()))
+        Ok(self.inner.get(id).ok().map(|container| container.to_observed()))
     }
 
     async fn list(&self, labels: &BTreeMap<String, String>) -> Result<Vec<ObservedContainer>> {
@@ -329,7 +335,7 @@ impl Runtime for SimulatedRuntime {
         Ok(lock(&self.inner.containers)
             .values()
             .filter(|container| matches_labels(container))
-            .map(|container| container.observed())
+            .map(|container| container.to_observed())
             .collect())
     }
 

@@ -125,7 +125,8 @@ pub struct ImageRoot {
 }
 
 impl From<&cluster_image::Image> for ImageRoot {
-    /// The caller must hold the image, and thus its lease, for as long as the container exists.
+    /// The caller must keep `image` alive for as long as the container exists, because its lease protects the layers
+    /// from garbage collection.
     fn from(image: &cluster_image::Image) -> Self {
         let config = &image.config;
         let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
@@ -269,8 +270,8 @@ pub struct ContainerSpec {
     pub options: RuntimeOptions,
 }
 
-/// Selects the host's network namespace. The path refers to the namespace of the process that opens it, and the process
-/// that starts containers runs in the host's namespace.
+/// Value of `ContainerSpec::netns` that selects the host's network namespace. `/proc/self` refers to the process that
+/// opens the path, and the process that starts containers runs in the host's namespace.
 pub const HOST_NETNS: &str = "/proc/self/ns/net";
 
 impl ContainerSpec {

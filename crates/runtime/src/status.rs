@@ -20,7 +20,7 @@ pub struct RuntimeCapabilities {
     /// The runtime supports `update` on a running container.
     pub update: bool,
     /// The runtime detects OOM kills.
-    pub oom: bool,
+    pub detects_oom: bool,
     /// Between `create` and `start`, the container's namespaces exist but its command has not run yet.
     pub create_start_split: bool,
     /// The runtime runs real processes, so files, signals, isolation and limits take effect.

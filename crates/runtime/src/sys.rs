@@ -199,7 +199,7 @@ pub fn bring_up_loopback(pid: u32) -> io::Result<()> {
 
 /// Returns a detached, read-only mount of one file. Containers that reach the file through `/proc/<pid>/exe` cannot
 /// write to it.
-pub fn read_only_clone(path: &Path) -> io::Result<OwnedFd> {
+pub fn read_only_file_mount(path: &Path) -> io::Result<OwnedFd> {
     const OPEN_TREE_CLONE: u32 = 1;
     const MOUNT_ATTR_RDONLY: u64 = 1;
     let c_path = CString::new(path.as_os_str().as_bytes())?;
@@ -272,8 +272,8 @@ pub fn replace_stdio(fd: impl AsFd, target: RawFd) -> io::Result<()> {
 
 /// Permanently installs a seccomp filter on this process and its future descendants.
 ///
-/// Without `SECCOMP_FILTER_FLAG_SPEC_ALLOW`, kernels before 5.16 enable speculation mitigations for filtered processes,
-/// which makes interpreters up to twice as slow.
+/// The filter is installed with `SECCOMP_FILTER_FLAG_SPEC_ALLOW`. Without that flag, kernels before 5.16 enable
+/// speculation mitigations for filtered processes, which makes interpreters up to twice as slow.
 pub fn install_seccomp_filter(program: &[libc::sock_filter]) -> io::Result<()> {
     let filter = libc::sock_fprog {
         len: u16::try_from(program.len()).map_err(io::Error::other)?,
@@ -371,7 +371,7 @@ pub fn wait_for_signal() -> io::Result<ReceivedSignal> {
 }
 
 /// Sends a signal to a child that has not been reaped yet.
-pub fn signal_process(pid: i32, number: i32) {
+pub fn signal_child(pid: i32, number: i32) {
     // SAFETY: no pointers are passed. Signalling a child that has just exited has no effect.
     unsafe { libc::kill(pid, number) };
 }

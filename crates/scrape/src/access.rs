@@ -30,7 +30,7 @@ impl MetricsAccess {
         Self { tokens: tokens.collect(), cross_certificates: message.cross_certificates }
     }
 
-    pub(crate) fn is_open(&self) -> bool {
+    pub(crate) fn should_listen(&self) -> bool {
         !self.tokens.is_empty()
     }
 

@@ -1,7 +1,7 @@
 //! Serves one connection: a TLS handshake, one request and its response, all with timeouts.
 //!
-//! Keep-alive is disabled. A handshake every few seconds is cheap, and no connection stays open with a certificate that
-//! has been replaced.
+//! Keep-alive is disabled, so that no connection keeps using a certificate that has been replaced. The cost is one
+//! handshake for each scrape, which is small.
 
 use std::convert::Infallible;
 use std::io::{self, Write as _};

@@ -39,8 +39,8 @@ pub async fn serve(
         access: access.clone(),
         render_permits: Semaphore::new(MAX_CONCURRENT_RENDERS),
     });
-    while access.wait_for(MetricsAccess::is_open).await.is_ok() {
-        let closed = async { access.wait_for(|access| !access.is_open()).await.is_ok() };
+    while access.wait_for(MetricsAccess::should_listen).await.is_ok() {
+        let closed = async { access.wait_for(|access| !access.should_listen()).await.is_ok() };
         tokio::select! {
                     () = async { accept_loop(bind_with_retry(address).await, &tls, &state).await } => {}
                     has_sender = closed => if has_sender {
@@ -75,7 +75,7 @@ async fn accept_loop(
     tls: &TlsIdentity,
     state: &Arc<ServerState<impl PageProvider>>,
 ) {
-    let (mut connections, mut cache, mut log_gate) =
+    let (mut connections, mut cache, mut log_limiter) =
         (ConnectionSet::default(), None, LogRateLimiter::default());
     loop {
         let accepted =
@@ -86,7 +86,7 @@ async fn accept_loop(
                 Ok((client, acceptor.map_err(|error| error_chain(&error))?))
             });
         match accepted {
-            Ok(((socket, from), acceptor)) if connections.ensure_capacity() => {
+            Ok(((socket, from), acceptor)) if connections.try_free_capacity() => {
                 let is_authenticated = Arc::new(AtomicBool::new(false));
                 let served =
                     connection::serve(socket, acceptor, state.clone(), is_authenticated.clone());
@@ -99,7 +99,7 @@ async fn accept_loop(
             }
             Ok(_) => {}
             Err(error) => {
-                if let Some(suppressed) = log_gate.check(Instant::now()) {
+                if let Some(suppressed) = log_limiter.try_acquire(Instant::now()) {
                     tracing::warn!(error, suppressed, "failed to accept a metrics connection");
                 }
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -142,7 +142,7 @@ struct ConnectionSet {
 
 impl ConnectionSet {
     /// Returns whether another connection may be accepted. At the limit, evicts the oldest unauthenticated connection.
-    fn ensure_capacity(&mut self) -> bool {
+    fn try_free_capacity(&mut self) -> bool {
         while self.tasks.try_join_next().is_some() {}
         self.oldest_first.retain(|(task, _)| !task.is_finished());
         if self.oldest_first.len() < MAX_CONNECTIONS {

@@ -53,7 +53,7 @@ pub fn detect_current(previous: IpAddr, peers: &[String]) -> Option<IpAddr> {
     if is_assigned {
         return Some(previous);
     }
-    if peers.is_empty() { detect_unique().ok() } else { route_source(peers) }
+    if peers.is_empty() { detect_unique().ok() } else { source_ip_towards(peers) }
 }
 
 fn choose(mut candidates: Vec<CandidateAddress>) -> Result<IpAddr, AddressError> {
@@ -102,8 +102,8 @@ fn is_global(ip: &IpAddr) -> bool {
 }
 
 /// Returns the network device that leads to the first routable peer.
-pub fn route_device(peers: &[String]) -> Option<String> {
-    let ip = route_source(peers)?;
+pub fn device_towards(peers: &[String]) -> Option<String> {
+    let ip = source_ip_towards(peers)?;
     let entry = list_candidates().ok()?.into_iter().find(|candidate| candidate.ip == ip);
     entry.map(|candidate| candidate.device)
 }
@@ -112,7 +112,7 @@ pub fn route_device(peers: &[String]) -> Option<String> {
 /// permanent counterpart.
 ///
 /// No packet is sent: connecting a UDP socket only performs a route lookup.
-pub fn route_source(peers: &[String]) -> Option<IpAddr> {
+pub fn source_ip_towards(peers: &[String]) -> Option<IpAddr> {
     let resolved = peers.iter().filter_map(|peer| peer.to_socket_addrs().ok());
     resolved.flatten().find_map(|peer| {
         let any: SocketAddr = match peer {
@@ -172,8 +172,11 @@ mod tests {
 
     #[test]
     fn route_to_loopback_has_loopback_source() {
-        assert_eq!(route_source(&["127.0.0.1:7100".into()]), Some("127.0.0.1".parse().unwrap()));
-        assert_eq!(route_source(&["nonsense".into()]), None);
+        assert_eq!(
+            source_ip_towards(&["127.0.0.1:7100".into()]),
+            Some("127.0.0.1".parse().unwrap())
+        );
+        assert_eq!(source_ip_towards(&["nonsense".into()]), None);
     }
 
     #[test]

@@ -39,14 +39,14 @@ pub struct EnrollPlan<'a> {
     pub defaults: &'a Path,
     pub data_dir: &'a Path,
     /// Settings that stay in `env_file` for every start of the daemon.
-    pub persistent: EnvSettings,
+    pub persistent_settings: EnvSettings,
     /// The subset of `persistent` that the user set explicitly. Enrollment fails if an existing member has different
     /// values.
-    pub explicit: EnvSettings,
+    pub explicit_settings: EnvSettings,
     /// Settings that are needed only until the host is a member: the join token and the managers' addresses.
-    pub one_time: EnvSettings,
+    pub one_time_settings: EnvSettings,
     /// Names of further settings that must be removed from `env_file` once the host is a member.
-    pub transient_names: &'a [&'a str],
+    pub other_one_time_names: &'a [&'a str],
     /// Reads the current enrollment state from the data directory.
     pub read_state: &'a dyn Fn() -> EnrollState,
     /// Maximum time to wait for the daemon to become ready.
@@ -148,7 +148,7 @@ pub fn enroll(
     report: &mut dyn FnMut(&str),
 ) -> Result<EnrollOutcome, EnrollError> {
     let state = systemd.state(&service_name(plan))?;
-    if state.load == "not-found" {
+    if state.load_state == "not-found" {
         return Err(EnrollError::NotInstalled { unit: plan.unit.to_owned() });
     }
     check_defaults_file(plan)?;
@@ -158,12 +158,12 @@ pub fn enroll(
         let dir = plan.data_dir.to_owned();
         return Err(EnrollError::DataDirInUse { dir, pid, unit: plan.unit.to_owned() });
     }
-    let before = (plan.read_state)();
-    let previous = env_file::read(plan.env_file)?;
-    if before == EnrollState::Member {
-        check_member_settings(plan, previous.as_deref())?;
+    let initial_state = (plan.read_state)();
+    let previous_env = env_file::read(plan.env_file)?;
+    if initial_state == EnrollState::Member {
+        check_member_settings(plan, previous_env.as_deref())?;
     }
-    match (state.is_active(), before) {
+    match (state.is_active(), initial_state) {
         (true, EnrollState::Member) => {
             // An earlier attempt may have been interrupted before these steps.
             remove_one_time_settings(plan)?;
@@ -180,7 +180,7 @@ pub fn enroll(
     if state.is_restart_pending() {
         systemd.stop(&service_name(plan))?;
     }
-    write_settings(plan, before, previous.as_deref())?;
+    write_settings(plan, initial_state, previous_env.as_deref())?;
     report(&format!("starting {}.service", plan.unit));
     let started =
         systemd.enable(&service_name(plan)).and_then(|()| systemd.start(&service_name(plan)));
@@ -201,9 +201,9 @@ pub fn enroll(
     }
     let unit = plan.unit.to_owned();
     let rolled_back =
-        systemd.disable(&service_name(plan)).map_err(EnrollError::from).and_then(|()| {
+        systemd.disable_and_stop(&service_name(plan)).map_err(EnrollError::from).and_then(|()| {
             if (plan.read_state)() == EnrollState::Unenrolled {
-                return restore_settings(plan, previous.as_deref()).map(|()| true);
+                return restore_settings(plan, previous_env.as_deref()).map(|()| true);
             }
             // The daemon received its certificate just before it was stopped, so restart it instead of rolling back.
             systemd.enable(&service_name(plan))?;
@@ -235,14 +235,8 @@ fn not_ready_error(
     let text = env_file::read(plan.env_file)?.unwrap_or_default();
     let has_token = env_file::parse(&text).iter().any(|(name, _)| name.ends_with(TOKEN_SUFFIX));
     let env_file = has_token.then(|| plan.env_file.to_owned());
-    let StartFailure { elapsed: after, state, log_lines: words } = failure;
-    Ok(EnrollError::NotReady {
-        unit: plan.unit.to_owned(),
-        elapsed: after,
-        state,
-        env_file,
-        log_lines: words,
-    })
+    let StartFailure { elapsed, state, log_lines } = failure;
+    Ok(EnrollError::NotReady { unit: plan.unit.to_owned(), elapsed, state, env_file, log_lines })
 }
 
 fn service_name(plan: &EnrollPlan<'_>) -> String {
@@ -254,7 +248,11 @@ fn check_defaults_file(plan: &EnrollPlan<'_>) -> Result<(), EnrollError> {
     let text = env_file::read(plan.defaults)?.unwrap_or_default();
     let data_dir = plan.data_dir.to_string_lossy().into_owned();
     for (name, configured) in env_file::parse(&text) {
-        let given = plan.explicit.iter().chain(&plan.one_time).find(|(other, _)| *other == name);
+        let given = plan
+            .explicit_settings
+            .iter()
+            .chain(&plan.one_time_settings)
+            .find(|(other, _)| *other == name);
         let requested = match given {
             Some((_, requested)) => requested,
             // The daemon must use the data directory that this command inspects, even if the user passed no option.
@@ -275,15 +273,18 @@ fn check_defaults_file(plan: &EnrollPlan<'_>) -> Result<(), EnrollError> {
 
 /// Fails if an explicit setting differs from the value that the existing member uses. The defaults file takes
 /// precedence over the environment file.
-fn check_member_settings(plan: &EnrollPlan<'_>, previous: Option<&str>) -> Result<(), EnrollError> {
+fn check_member_settings(
+    plan: &EnrollPlan<'_>,
+    previous_env: Option<&str>,
+) -> Result<(), EnrollError> {
     let defaults = env_file::read(plan.defaults)?.unwrap_or_default();
     let defaults = env_file::parse(&defaults);
-    for (name, configured) in env_file::parse(previous.unwrap_or_default()) {
+    for (name, configured) in env_file::parse(previous_env.unwrap_or_default()) {
         if defaults.iter().any(|(other, _)| *other == name) {
             // `check_defaults_file` has already compared this setting.
             continue;
         }
-        let requested = plan.explicit.iter().find(|(other, _)| *other == name);
+        let requested = plan.explicit_settings.iter().find(|(other, _)| *other == name);
         if let Some((_, requested)) = requested.filter(|(_, requested)| *requested != configured) {
             let (unit, defaults) = (plan.unit.to_owned(), plan.defaults.to_owned());
             return Err(EnrollError::MemberSettingDiffers {
@@ -301,13 +302,13 @@ fn check_member_settings(plan: &EnrollPlan<'_>, previous: Option<&str>) -> Resul
 /// Writes the environment file before the unit starts. An existing member's file is left unchanged.
 fn write_settings(
     plan: &EnrollPlan<'_>,
-    before: EnrollState,
-    previous: Option<&str>,
+    initial_state: EnrollState,
+    previous_env: Option<&str>,
 ) -> Result<(), EnrollError> {
-    let settings = match (before, previous) {
+    let settings = match (initial_state, previous_env) {
         (EnrollState::Member, Some(_)) => return Ok(()),
-        (EnrollState::Member, None) => plan.persistent.clone(),
-        _ => [plan.persistent.as_slice(), &plan.one_time].concat(),
+        (EnrollState::Member, None) => plan.persistent_settings.clone(),
+        _ => [plan.persistent_settings.as_slice(), &plan.one_time_settings].concat(),
     };
     Ok(env_file::write(plan.env_file, plan.command, &settings)?)
 }
@@ -325,8 +326,8 @@ fn remove_one_time_settings(plan: &EnrollPlan<'_>) -> Result<(), EnrollError> {
 
 /// Returns whether the setting must be removed once the host is a member.
 fn is_one_time(plan: &EnrollPlan<'_>, name: &str) -> bool {
-    plan.one_time.iter().any(|(one_time, _)| one_time == name)
-        || plan.transient_names.contains(&name)
+    plan.one_time_settings.iter().any(|(one_time, _)| one_time == name)
+        || plan.other_one_time_names.contains(&name)
 }
 
 fn has_one_time_settings(plan: &EnrollPlan<'_>, text: &str) -> bool {
@@ -334,11 +335,11 @@ fn has_one_time_settings(plan: &EnrollPlan<'_>, text: &str) -> bool {
 }
 
 /// Restores the environment file to its state before this attempt.
-fn restore_settings(plan: &EnrollPlan<'_>, previous: Option<&str>) -> Result<(), EnrollError> {
-    match previous {
+fn restore_settings(plan: &EnrollPlan<'_>, previous_env: Option<&str>) -> Result<(), EnrollError> {
+    match previous_env {
         // Restore a user's or a member's file. A file left by an interrupted attempt is removed instead.
         Some(text) if !env_file::is_generated(text) || !has_one_time_settings(plan, text) => {
-            Ok(env_file::restore(plan.env_file, text)?)
+            Ok(env_file::write_raw(plan.env_file, text)?)
         }
         _ => Ok(env_file::remove(plan.env_file)?),
     }
@@ -373,16 +374,16 @@ fn wait_until_ready(
         }
         // A restart by systemd gets a new invocation id. The error is in the previous invocation's log, so do not
         // filter by id in that case.
-        let invocation = if state.restarts == 0 { state.invocation.as_str() } else { "" };
+        let invocation = if state.restarts == 0 { state.invocation_id.as_str() } else { "" };
         if has_start_failed(&state, started.elapsed()) || started.elapsed() >= plan.ready_timeout {
-            let summary = format!("{} ({})", state.active, state.sub);
+            let summary = format!("{} ({})", state.active_state, state.sub_state);
             let mut log_lines = systemd.log_tail(&service_name(plan), invocation);
             log_lines.extend(dependency_logs(plan, systemd));
             return Err(StartFailure { elapsed: started.elapsed(), state: summary, log_lines });
         }
-        if state.status != last_status && !state.status.is_empty() {
-            report(&state.status);
-            last_status.clone_from(&state.status);
+        if state.status_text != last_status && !state.status_text.is_empty() {
+            report(&state.status_text);
+            last_status.clone_from(&state.status_text);
             reported_at = Instant::now();
         } else if reported_at.elapsed() >= PROGRESS_INTERVAL {
             report(&format!("waiting for {} ({} s)", plan.unit, started.elapsed().as_secs()));
@@ -397,7 +398,7 @@ fn wait_until_ready(
 fn dependency_logs(plan: &EnrollPlan<'_>, systemd: &SystemdClient) -> Vec<String> {
     let inactive = systemd.inactive_dependencies(&service_name(plan)).into_iter();
     let lines = inactive.flat_map(|(unit, state)| {
-        let UnitState { active, sub, .. } = state;
+        let UnitState { active_state: active, sub_state: sub, .. } = state;
         let heading = format!("It needs {unit}, which is {active} ({sub}) and said:");
         let mut log = systemd.log_tail(&unit, "");
         if log.is_empty() {
@@ -410,9 +411,10 @@ fn dependency_logs(plan: &EnrollPlan<'_>, systemd: &SystemdClient) -> Vec<String
 
 fn has_start_failed(state: &UnitState, elapsed: Duration) -> bool {
     // The start job may be queued while systemd waits for the network or for a disk.
-    let is_inactive = matches!(state.active.as_str(), "inactive" | "") && !state.is_queued;
+    let is_inactive =
+        matches!(state.active_state.as_str(), "inactive" | "") && !state.has_queued_job;
     let timed_out = is_inactive && elapsed > INACTIVE_TIMEOUT;
-    state.active == "failed" || state.is_restart_pending() || state.restarts > 0 || timed_out
+    state.active_state == "failed" || state.is_restart_pending() || state.restarts > 0 || timed_out
 }
 
 #[cfg(test)]

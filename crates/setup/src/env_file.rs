@@ -70,11 +70,11 @@ pub fn write(
         }
         text.push_str(&format!("{name}={}\n", quote_value(value)));
     }
-    restore(path, &text)
+    write_raw(path, &text)
 }
 
 /// Atomically writes raw content, such as an earlier result of [`read`].
-pub fn restore(path: &Path, text: &str) -> Result<(), EnvFileError> {
+pub fn write_raw(path: &Path, text: &str) -> Result<(), EnvFileError> {
     if let Some(dir) = path.parent() {
         let created = fs::DirBuilder::new().recursive(true).mode(0o755).create(dir);
         created.map_err(|source| EnvFileError::CreateDir { path: dir.to_owned(), source })?;

@@ -109,7 +109,7 @@ pub struct PreflightOptions {
     pub managers: Vec<String>,
     /// Digest of the cluster's CA, from the join token, which authenticates the managers. Clock skew is not measured
     /// without it.
-    pub ca: Option<CaDigest>,
+    pub ca_digest: Option<CaDigest>,
     pub bridge: String,
     pub subnet: Subnet,
     /// Parent cgroup of all containers.
@@ -130,7 +130,7 @@ impl PreflightOptions {
             listen: IpAddr::from([0, 0, 0, 0]),
             port,
             managers: Vec::new(),
-            ca: None,
+            ca_digest: None,
             bridge: "cluster0".to_owned(),
             subnet: Subnet::DEFAULT,
             cgroup_parent: "/cluster".into(),
@@ -143,7 +143,8 @@ pub async fn run_checks(options: &PreflightOptions) -> Vec<PreflightFinding> {
     evaluate(&gather(options).await)
 }
 
-/// Same as [`run_checks`] for a manager, but does not link the worker's router into the binary.
+/// Same as [`run_checks`] for a manager. This function does not reference the worker's probes, so the linker can leave
+/// the worker's networking code out of the manager's binary.
 pub async fn run_manager_checks(options: &PreflightOptions) -> Vec<PreflightFinding> {
     evaluate(&gather::gather_common(options).await)
 }

@@ -49,29 +49,29 @@ pub struct SystemdClient {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnitState {
     /// `LoadState`, such as `loaded` or `not-found`.
-    pub load: String,
+    pub load_state: String,
     /// `ActiveState`, such as `active`, `activating`, `inactive` or `failed`.
-    pub active: String,
+    pub active_state: String,
     /// `SubState`, such as `running` or `auto-restart`.
-    pub sub: String,
+    pub sub_state: String,
     /// `StatusText`, which the daemon sets itself.
-    pub status: String,
+    pub status_text: String,
     pub pid: u32,
     /// `InvocationID`, which identifies the current run of the unit.
-    pub invocation: String,
+    pub invocation_id: String,
     pub restarts: u32,
     /// Whether a job for the unit, such as a start, is queued behind units that are ordered before it.
-    pub is_queued: bool,
+    pub has_queued_job: bool,
 }
 
 impl UnitState {
     pub fn is_active(&self) -> bool {
-        self.active == "active"
+        self.active_state == "active"
     }
 
     /// Returns whether the unit has failed and is waiting for systemd to restart it.
     pub fn is_restart_pending(&self) -> bool {
-        self.sub == "auto-restart"
+        self.sub_state == "auto-restart"
     }
 }
 
@@ -118,7 +118,7 @@ impl SystemdClient {
     }
 
     /// Stops the unit and disables its start at boot.
-    pub fn disable(&self, unit: &str) -> Result<(), SystemdError> {
+    pub fn disable_and_stop(&self, unit: &str) -> Result<(), SystemdError> {
         self.run_systemctl(unit, &["disable", "--now", unit])?;
         // This only keeps the unit from being listed as failed, so errors are ignored.
         let _ = self.run_systemctl(unit, &["reset-failed", unit]);
@@ -180,15 +180,15 @@ fn parse_unit_state(text: &str) -> UnitState {
             .unwrap_or_default()
     };
     UnitState {
-        load: value("LoadState"),
-        active: value("ActiveState"),
-        sub: value("SubState"),
-        status: value("StatusText"),
+        load_state: value("LoadState"),
+        active_state: value("ActiveState"),
+        sub_state: value("SubState"),
+        status_text: value("StatusText"),
         pid: value("MainPID").parse().unwrap_or(0),
-        invocation: value("InvocationID"),
+        invocation_id: value("InvocationID"),
         restarts: value("NRestarts").parse().unwrap_or(0),
         // `Job` holds the job id, and is 0 or empty if there is no job.
-        is_queued: value("Job").parse().is_ok_and(|job: u32| job != 0),
+        has_queued_job: value("Job").parse().is_ok_and(|job: u32| job != 0),
     }
 }
 
@@ -243,12 +243,12 @@ mod tests {
              MainPID=12\nInvocationID=ab\nNRestarts=3\nJob=812\n",
         );
         assert!(
-            state.is_queued
-                && !parse_unit_state("Job=0\n").is_queued
-                && !parse_unit_state("Job=\n").is_queued
+            state.has_queued_job
+                && !parse_unit_state("Job=0\n").has_queued_job
+                && !parse_unit_state("Job=\n").has_queued_job
         );
-        assert_eq!((state.load.as_str(), state.pid, state.restarts), ("loaded", 12, 3));
-        assert_eq!(state.status, "joining a=b");
+        assert_eq!((state.load_state.as_str(), state.pid, state.restarts), ("loaded", 12, 3));
+        assert_eq!(state.status_text, "joining a=b");
         assert!(!state.is_active());
     }
 

@@ -21,7 +21,8 @@ fn worker_and_containers_units_share_environment() {
     assert_eq!(settings("cluster-containers.service"), worker);
 }
 
-/// With a generic placeholder process, a command such as `killall sleep` would stop every container on the node.
+/// The containers unit needs a main process. If that were a generic placeholder such as `sleep`, `killall sleep` would
+/// stop the unit, and with it every container on the node.
 #[test]
 fn containers_unit_runs_a_cluster_binary() {
     let start = unit_values("cluster-containers.service", "ExecStart");
@@ -64,14 +65,15 @@ fn keys_cannot_leak_through_swap_or_core_dumps() {
     for unit in ["cluster-manager.service", "cluster-worker.service"] {
         assert_eq!(unit_values(unit, "MemorySwapMax"), ["0"], "{unit}");
     }
-    // Containers inherit the worker's core limit, so the worker excludes its own memory from core dumps itself.
+    // Containers inherit the worker's core size limit, so that limit cannot be 0. The worker instead excludes its own
+    // memory from core dumps at run time.
     assert_eq!(unit_values("cluster-manager.service", "LimitCORE"), ["0"]);
     assert_eq!(unit_values("cluster-worker.service", "LimitCORE"), ["infinity"]);
 }
 
-/// As in Docker's profile, sockets are restricted here because 32-bit programs create them through a system call whose
-/// arguments seccomp cannot inspect. ptrace is restricted because a container could otherwise escape through a process
-/// that is still entering it.
+/// As in Docker's profile, AppArmor restricts socket families, because 32-bit programs create sockets through a system
+/// call whose arguments seccomp cannot inspect. It restricts ptrace, because a container could otherwise escape by
+/// tracing a host process that is just entering the container.
 #[test]
 fn apparmor_profile_covers_seccomp_gaps() {
     let profile = fs::read_to_string(deploy_path("debian/cluster-container.apparmor")).unwrap();

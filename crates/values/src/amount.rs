@@ -91,7 +91,7 @@ pub fn replicas_or_range(text: &str) -> Result<ReplicaSetting, String> {
     }
 }
 
-/// Parses the number of concurrent requests for each task.
+/// Parses the autoscaling target: the number of concurrent requests for each replica.
 pub fn per_replica(text: &str) -> Result<u32, String> {
     parse_digits(text).filter(|requests| *requests > 0).ok_or_else(|| {
         format!("`{}` is not a number of requests; write for example 50", excerpt(text))
@@ -148,6 +148,7 @@ pub enum LogTail {
     Last(u64),
 }
 
+/// Parses `--tail`: a number of lines, or `all`.
 pub fn tail(text: &str) -> Result<LogTail, String> {
     match text.trim().to_ascii_lowercase().as_str() {
         "all" | "-1" => Ok(LogTail::All),
@@ -175,6 +176,7 @@ pub enum RestartAttempts {
     AtMost(u32),
 }
 
+/// Parses the maximum number of restart attempts: a count, or `unlimited`.
 pub fn attempts(text: &str) -> Result<RestartAttempts, String> {
     if text == "unlimited" {
         return Ok(RestartAttempts::Unlimited);

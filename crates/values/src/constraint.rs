@@ -29,7 +29,9 @@ pub fn constraint_to_remove(text: &str) -> Result<String, String> {
     parse(text).map(|parsed| parsed.to_string())
 }
 
-/// Returns the spelling of `removed` that `list` contains: either as given, or the canonical form from [`constraint`].
+/// Returns the entry of `list` that a request to remove the constraint `removed` refers to. Older releases stored
+/// constraints in other spellings, so the text as given is tried first, and then the canonical form from
+/// [`constraint`].
 pub fn stored_spelling(list: &[String], removed: &str) -> String {
     let canonical = || constraint(removed).ok().filter(|canonical| list.contains(canonical));
     if list.iter().any(|stored| stored == removed) { None } else { canonical() }

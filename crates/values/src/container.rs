@@ -109,7 +109,7 @@ pub fn tmpfs(text: &str) -> Result<TmpfsMount, String> {
 pub enum LogOption {
     MaxSize(u64),
     MaxFile(u32),
-    /// Whether a second worker keeps a copy of the log's last lines.
+    /// Whether a second worker stores a copy of the log's last lines, so that they survive the loss of the task's node.
     Keep(bool),
 }
 

@@ -75,6 +75,7 @@ pub enum RestartDelay {
     Fixed(u64),
 }
 
+/// Parses `--restart-delay`: a fixed duration, or `backoff`.
 pub fn delay(text: &str) -> Result<RestartDelay, String> {
     if text == "backoff" {
         return Ok(RestartDelay::BackOff);

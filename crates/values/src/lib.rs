@@ -24,8 +24,8 @@ use std::str::FromStr;
 
 use cluster_input::quote::excerpt;
 
-/// Parses an integer that consists only of digits. Rust's parser also accepts a leading `+`, but users write that to
-/// request an increment.
+/// Parses an integer that consists only of digits. Rust's parser would read `+2` as 2, but a user who writes `+2` means
+/// "two more", so a sign is rejected.
 pub fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
     let text = text.trim();
     let only_digits = text.bytes().all(|byte| byte.is_ascii_digit());

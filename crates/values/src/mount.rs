@@ -11,7 +11,8 @@ use cluster_pb::types::v1::{Mount, VolumeSpec};
 use super::protection::{PROTECTION_KEYS, ProtectionChange};
 use super::{amount, excerpt};
 
-/// The values of `per=`: each slot (replica) or each node has separate data, or all tasks share the data.
+/// The values of `per=`. With `slot`, each replica has separate data; with `node`, each node has; with `all`, all tasks
+/// share the data.
 pub const VOLUME_SCOPES: [&str; 3] = ["slot", "node", "all"];
 
 #[derive(Default)]
@@ -22,7 +23,7 @@ struct MountFields<'a> {
     read_only: bool,
     tmpfs_size: Option<u64>,
     volume_size: Option<u64>,
-    per: Option<&'a str>,
+    scope: Option<&'a str>,
     options: BTreeMap<String, String>,
     subpath: &'a str,
     no_copy: bool,
@@ -38,7 +39,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
         read_only,
         tmpfs_size,
         volume_size,
-        per,
+        scope: per,
         options,
         subpath,
         no_copy,
@@ -173,11 +174,11 @@ fn parse_fields(parts: &[String]) -> Result<MountFields<'_>, String> {
                 if !VOLUME_SCOPES.contains(&per) {
                     return Err(format!("per is slot, node or all, not `{}`", excerpt(per)));
                 }
-                fields.per = Some(per);
+                fields.scope = Some(per);
             }
             "volume-opt" => fields.options.extend([volume_option(required()?)?]),
             "volume-driver" if value == Some("local") => {}
-            key if ProtectionChange::has_key(key) => fields.protection.set(key, value)?,
+            key if ProtectionChange::is_protection_key(key) => fields.protection.set(key, value)?,
             key if fields.protection.backup_keep.is_some() && key.starts_with(char::is_numeric) => {
                 return Err(
                     "a list needs double quotes around its key: \"backup-keep=7d,4w\"".to_owned()

@@ -132,7 +132,8 @@ pub fn port(text: &str) -> Result<u32, String> {
     }
 }
 
-/// Parses a protocol. The default, TCP, stays unspecified, because managers of every release return it that way.
+/// Parses a protocol. TCP, the default, is encoded as `Unspecified`, to match the form in which managers of every
+/// release return it.
 fn parse_protocol(protocol: &str) -> Result<Protocol, String> {
     match protocol.trim().to_ascii_lowercase().as_str() {
         "tcp" => Ok(Protocol::Unspecified),

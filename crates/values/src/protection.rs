@@ -24,9 +24,11 @@ const MAX_SNAPSHOTS: u32 = 10;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProtectionChange {
     pub copies: Option<u32>,
+    /// The replication lag, and so the data loss in a failover, that the user accepts.
     pub max_loss_ms: Option<u64>,
     pub snapshots: Option<u32>,
     pub backup_every_ms: Option<u64>,
+    /// The retention policy for backups, such as `7d,4w`.
     pub backup_keep: Option<String>,
     pub backup_command: Option<String>,
     pub restore_command: Option<String>,
@@ -35,7 +37,7 @@ pub struct ProtectionChange {
 
 impl ProtectionChange {
     /// Returns whether `key` is a protection key. Underscores are accepted too, because Compose keys use them.
-    pub fn has_key(key: &str) -> bool {
+    pub fn is_protection_key(key: &str) -> bool {
         PROTECTION_KEYS.contains(&key.replace('_', "-").as_str())
     }
 
@@ -72,8 +74,8 @@ impl ProtectionChange {
         (!self.is_empty()).then(|| self.apply_to(VolumeProtection::default()))
     }
 
-    /// Returns the updated settings of an existing volume. The cluster's default number of copies applies only to new
-    /// volumes.
+    /// Returns the updated settings of an existing volume. An unset number of copies (0) becomes 1, because 0 would
+    /// select the cluster's default, which applies only to new volumes.
     pub fn for_existing_volume(&self, current: Option<&VolumeProtection>) -> VolumeProtection {
         let current = current.cloned().unwrap_or_default();
         self.apply_to(VolumeProtection { copies: current.copies.max(1), ..current })

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use cluster_model::validate;
 use cluster_pb::types::v1::Route;
 use cluster_pb::types::v1::route::{Protocol, Tls};
-use cluster_wire::ingress::{ranges_from_pb, route_from_pb};
+use cluster_wire::ingress::{ip_ranges_from_pb, route_from_pb};
 
 use super::{amount, duration, excerpt, parse_digits};
 
@@ -66,7 +66,8 @@ pub fn route_identity(text: &str) -> Result<Route, String> {
 
 /// Parses and normalizes the host name of a route.
 pub fn host(text: &str) -> Result<String, String> {
-    // Check for a URL with a path first. Otherwise the hint to omit the scheme would suggest a value with a path.
+    // Check for a URL with a path first. Otherwise `parse_host_and_path` would suggest writing `host/path`, which is
+    // not a valid host name either.
     let origin = text.split_once("://").and_then(|(_, rest)| rest.split_once('/'));
     if let Some((host, _)) = origin {
         return Err(format!("is about a whole host; write `{}`", excerpt(host)));
@@ -80,7 +81,7 @@ pub fn host(text: &str) -> Result<String, String> {
 
 /// Parses an address range in CIDR notation, or a single address.
 pub fn ip_range(text: &str) -> Result<String, String> {
-    let ranges = ranges_from_pb("", &[text.trim().to_owned()]).map_err(|error| error.problem)?;
+    let ranges = ip_ranges_from_pb("", &[text.trim().to_owned()]).map_err(|error| error.problem)?;
     Ok(ranges.iter().map(ToString::to_string).collect())
 }
 

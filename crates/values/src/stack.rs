@@ -8,7 +8,7 @@ use cluster_pb::types::v1 as pb;
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The service label that holds the items of `expose`, separated by commas.
 pub const EXPOSE_LABEL: &str = "cluster.expose";
-/// Maximum number of exposed ports of one container. A single range could otherwise add 65,535.
+/// Maximum number of exposed ports of one container. Without the limit, a single range could expand to 65,535 ports.
 const MAX_EXPOSED_PORTS: usize = 1024;
 
 pub fn name_of(service: &pb::Service) -> &str {

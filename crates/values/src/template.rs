@@ -1,13 +1,14 @@
 //! Checks Docker Swarm placeholders, such as `{{.Task.Slot}}`, which managers substitute for each task.
 
-use cluster_model::secrets::template::{sample_hostname, sample_variable};
+use cluster_model::secrets::template::{expand_sample_hostname, expand_sample_variable};
 
 /// Returns a warning for the first placeholder in a variable's value that looks like Docker's but is not supported.
 /// Templates of other applications, such as log formats, are ignored.
 pub fn unknown_placeholder(text: &str) -> Option<String> {
-    find_unexpanded(&sample_variable(text))
+    find_unexpanded(&expand_sample_variable(text))
 }
 
+/// Returns an error message for the first Swarm placeholder that remains after sample values were substituted.
 fn find_unexpanded(text: &str) -> Option<String> {
     text.split("{{").skip(1).find_map(|rest| {
         let name = rest.split("}}").next()?.trim();
@@ -20,7 +21,7 @@ fn find_unexpanded(text: &str) -> Option<String> {
 
 /// Parses `--hostname`, and rejects unsupported placeholders.
 pub fn hostname(text: &str) -> Result<String, String> {
-    match find_unexpanded(&sample_hostname(text)) {
+    match find_unexpanded(&expand_sample_hostname(text)) {
         Some(problem) => Err(problem),
         None => Ok(text.to_owned()),
     }

@@ -40,11 +40,11 @@ use tokio::task::JoinSet;
 
 use self::error::{BackupError, error_message};
 use crate::node::LocalNode;
-use crate::orders::required_copy;
+use crate::orders::decode_required_copy;
 use crate::storage::file_systems::StorageFormat;
 use crate::storage::mount_refs::MountRef;
 use crate::unwind::blocking;
-use crate::volumes::{LocalVolumes, has_ticket};
+use crate::volumes::{LocalVolumes, has_backup_or_restore};
 
 /// File name of a dump inside its restic snapshot.
 const DUMP_FILE_NAME: &str = "dump";
@@ -90,7 +90,7 @@ async fn run_jobs(volumes: Arc<LocalVolumes>) {
             Some(joined) = running.join_next_with_id(), if !running.is_empty() => {
                 let task = joined.as_ref().map_or_else(|error| error.id(), |(task, _)| *task);
                 let Some(job_tickets) = tickets.remove(&task) else { continue };
-                for finished in joined.map_or_else(|error| uniform_results(&job_tickets, &error_chain(&error)), |(_, finished)| finished) {
+                for finished in joined.map_or_else(|error| same_result_for_all(&job_tickets, &error_chain(&error)), |(_, finished)| finished) {
                     volumes.record_finished(finished);
                 }
             }
@@ -98,7 +98,7 @@ async fn run_jobs(volumes: Arc<LocalVolumes>) {
         }
         let (orders, sets) = {
             let work = desired.borrow_and_update();
-            (standalone_orders(&work), sets::set_orders(&work))
+            (standalone_orders(&work), sets::group_orders_by_set(&work))
         };
         for (ticket, order) in orders {
             if tickets.values().any(|busy| busy.contains(&ticket)) || volumes.is_finished(ticket) {
@@ -131,7 +131,7 @@ async fn run_jobs(volumes: Arc<LocalVolumes>) {
 }
 
 /// Builds the same result for each ticket, without a backup. An empty error means success.
-fn uniform_results(tickets: &[u64], error: &str) -> Vec<pb::FinishedWork> {
+fn same_result_for_all(tickets: &[u64], error: &str) -> Vec<pb::FinishedWork> {
     let result = |&ticket: &u64| pb::FinishedWork { ticket, error: error.to_owned(), backup: None };
     tickets.iter().map(result).collect()
 }
@@ -160,10 +160,12 @@ impl BackupJob {
         let (work, copy, outcome) = match &order {
             BackupOrder::BackUp(item) => match Work::try_from(item.work) {
                 Ok(Work::Backup) => ("backup", &item.from, self.back_up(item, &mut backup).await),
-                Ok(Work::Check) => ("check", &item.from, self.check(item).await),
-                Ok(Work::Verify) => ("verify", &item.from, self.verify(item).await),
-                Ok(Work::Open) => ("open", &item.from, Box::pin(self.open(item)).await.map(drop)),
-                Err(_) => ("unknown", &item.from, Err(BackupError::UnknownWork)),
+                Ok(Work::Check) => ("check", &item.from, self.check_repository(item).await),
+                Ok(Work::Verify) => ("verify", &item.from, self.trial_restore(item).await),
+                Ok(Work::Open) => {
+                    ("open", &item.from, Box::pin(self.open_repository(item)).await.map(drop))
+                }
+                Err(_) => ("unknown", &item.from, Err(BackupError::UnsupportedJobKind)),
             },
             BackupOrder::Restore(item, from) => {
                 ("restore", &item.to, self.restore(item, from).await)
@@ -171,7 +173,7 @@ impl BackupJob {
         };
         let pb::PartCopy { volume, part, .. } =
             copy.clone().and_then(|stored| stored.copy).unwrap_or_default();
-        if !has_ticket(&self.volumes.desired.borrow(), self.ticket) {
+        if !has_backup_or_restore(&self.volumes.desired.borrow(), self.ticket) {
             tracing::info!(work, volume, part, "backup job was cancelled");
             return None;
         }
@@ -196,8 +198,8 @@ impl BackupJob {
     }
 
     fn is_requested(&self, work: &pb::VolumeWork) -> bool {
-        has_ticket(work, self.ticket)
-            && self.partner_tickets.iter().all(|ticket| has_ticket(work, *ticket))
+        has_backup_or_restore(work, self.ticket)
+            && self.partner_tickets.iter().all(|ticket| has_backup_or_restore(work, *ticket))
     }
 
     fn acquire_copy(
@@ -205,7 +207,7 @@ impl BackupJob {
         stored: Option<&pb::StoredCopy>,
     ) -> Result<(Arc<MountRef>, StorageFormat), BackupError> {
         let pb::StoredCopy { copy, size_bytes, btrfs } = stored.cloned().unwrap_or_default();
-        let copy = required_copy(&copy)?;
+        let copy = decode_required_copy(&copy)?;
         let mount_ref =
             self.volumes.mount_refs.acquire(self.volumes.node.dirs.copy_dir(&copy), self.ticket);
         Ok((Arc::new(mount_ref), StorageFormat { size_bytes, btrfs }))
@@ -220,7 +222,7 @@ fn repository_from_pb<'a>(
     let config = config.ok_or(BackupError::NoRepository)?;
     let target = RepositoryTarget::new(&config.address, &config.credentials)?;
     // A local repository must be in a directory that containers may bind-mount.
-    if let Some(path) = target.path().filter(|_| !node.allowed_binds.is_empty()) {
+    if let Some(path) = target.local_path().filter(|_| !node.allowed_binds.is_empty()) {
         let resolved =
             path.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default();
         let has_parent_component =
@@ -234,7 +236,7 @@ fn repository_from_pb<'a>(
     }
     let repository = ResticRepository::new(target, &config.password)
         .with_bandwidth_limit(node.backup_bandwidth_kib);
-    Ok((repository.with_work_dir(node.dirs.backups()), &config.host))
+    Ok((repository.with_work_dir(node.dirs.backups_dir()), &config.host))
 }
 
 /// Returns the backups of every host, oldest first, and the ids of the backups that another cluster created.
@@ -243,7 +245,7 @@ pub async fn list(
     config: &pb::Repository,
 ) -> Result<(Vec<Backup>, Vec<String>), BackupError> {
     let repository = repository_from_pb(node, Some(config))?.0;
-    ownership::share_keys(&repository).await;
+    ownership::grant_managers_key_access(&repository).await;
     let snapshots = match repository.snapshots().await {
         Err(cluster_restic::ResticError::Missing { .. }) => Vec::new(),
         listed => listed?,

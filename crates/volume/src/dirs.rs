@@ -25,7 +25,7 @@ impl VolumeDirs {
     }
 
     /// Returns the directory that contains one subdirectory for each volume.
-    pub fn parts(&self) -> PathBuf {
+    pub fn parts_dir(&self) -> PathBuf {
         self.root.join("parts")
     }
 
@@ -33,7 +33,7 @@ impl VolumeDirs {
     pub fn copy_dir(&self, copy: &PartCopy) -> PathBuf {
         let PartCopy { volume_id, part, epoch, volume } = copy;
         let volume = format!("{volume}-{volume_id}");
-        self.parts().join(volume).join(format!("{part}-{epoch}"))
+        self.parts_dir().join(volume).join(format!("{part}-{epoch}"))
     }
 
     /// Extracts the volume's name from a path that [`Self::copy_dir`] returned.
@@ -41,16 +41,16 @@ impl VolumeDirs {
         Some(copy_dir.parent()?.file_name()?.to_str()?.rsplit_once('-')?.0)
     }
 
-    pub fn backups(&self) -> PathBuf {
+    pub fn backups_dir(&self) -> PathBuf {
         self.root.join("backups")
     }
 
     /// Returns the directory that contains a task's volume mount points.
-    pub fn task_mounts(&self, task: TaskId) -> PathBuf {
-        self.all_mounts().join(task.to_string())
+    pub fn task_mounts_dir(&self, task: TaskId) -> PathBuf {
+        self.mounts_dir().join(task.to_string())
     }
 
-    pub fn all_mounts(&self) -> PathBuf {
+    pub fn mounts_dir(&self) -> PathBuf {
         self.root.join("mounts")
     }
 
@@ -61,12 +61,12 @@ impl VolumeDirs {
     }
 
     /// Returns the directory with one lease file for each leased copy. Shims read these files.
-    pub fn leases(&self) -> PathBuf {
+    pub fn leases_dir(&self) -> PathBuf {
         self.runtime_dir.join("leases")
     }
 
     /// Returns the directory with one marker file for each task whose network namespace may have an isolation filter.
-    pub fn isolation_markers(&self) -> PathBuf {
+    pub fn isolation_markers_dir(&self) -> PathBuf {
         self.runtime_dir.join("isolated")
     }
 

@@ -18,9 +18,9 @@ pub enum MountError {
          reset {part}`",
         dir.display()
     )]
-    Missing { part: String, dir: PathBuf },
+    PartDataMissing { part: String, dir: PathBuf },
     #[error("volume {name}: preparing its folder")]
-    Directory {
+    PrepareDirectory {
         name: String,
         #[source]
         source: io::Error,
@@ -33,7 +33,7 @@ pub enum MountError {
         source: io::Error,
     },
     #[error("volume {name}: finding the address of {host}")]
-    Address {
+    ResolveHost {
         name: String,
         host: String,
         #[source]
@@ -63,27 +63,27 @@ pub enum TransferError {
     #[error("{RSYNC_NOT_INSTALLED}")]
     RsyncNotInstalled,
     #[error("rsync is not started with {}", .0.join(" "))]
-    RsyncOptions(Vec<String>),
+    ForbiddenRsyncOptions(Vec<String>),
     #[error("the stdin or stdout of rsync is not piped")]
-    RsyncPipes,
+    RsyncPipesMissing,
     /// Holds the first line of rsync's error output, or its exit status.
     #[error("{0}")]
     RsyncFailed(String),
     #[error("the other node has no {0}")]
-    PeerAddress(&'static str),
+    InvalidPeerAddress(&'static str),
     #[error("the connection to the other node: {}", error_chain(.0))]
     Connection(#[source] io::Error),
     #[error("the worker of the other node went away")]
     PeerClosed,
     #[error("the other node did not confirm that it has the data")]
-    Unconfirmed,
+    ReceiptNotConfirmed,
     /// Holds the error message that the receiving worker sent.
     #[error("{0}")]
     Remote(String),
     #[error("the other worker sent a message that this release does not support: {0}")]
     UnknownRequest(#[source] serde_json::Error),
     #[error("{node} was not told to take in this data")]
-    NotOrdered { node: String },
+    NoWorkOrder { node: String },
     #[error("{node} was told to take in this data from another node")]
     WrongSender { node: String },
     #[error("{node} is no longer told to take in this data")]

@@ -5,10 +5,12 @@
 //! that is replaced is first *set aside*, which keeps it for a limited time. A *ticket* is the number that identifies a
 //! work order from the managers.
 //!
-//! Each copy has its own directory, named by its epoch, so an older copy is never opened by mistake. The managers
-//! decide which data is sent, received and deleted ([`work`]); this crate never deletes data on its own.
+//! Each copy has its own directory, named by its *epoch* (generation number), so an older copy is never opened by
+//! mistake. The managers decide which data is sent, received and deleted ([`work`]); this crate never deletes data on
+//! its own.
 //!
-//! The crate receives paths and work orders through [`LocalVolumes`]. It does not depend on sessions or assignments.
+//! The worker passes paths and work orders to this crate through [`LocalVolumes`]. The crate knows nothing about the
+//! worker's session with the managers.
 
 pub mod backup;
 pub mod dirs;

@@ -12,7 +12,7 @@ use crate::dirs::VolumeDirs;
 use crate::error::MountError;
 use crate::orders::AssignedVolume;
 use crate::storage::mount_refs::MountRef;
-use crate::storage::{external, image_files, remove_empty, seed_files, subpath, unmount_at};
+use crate::storage::{external, image_files, remove_mount_point, seed_files, subpath, unmount_at};
 use crate::volumes::LocalVolumes;
 
 /// A task, and the volumes that the managers assigned to it.
@@ -47,7 +47,8 @@ pub fn mount(
         let mounts = &task.container.mounts;
         let index = mounts.iter().position(|mount| mount.target == spec.target).unwrap_or(0);
         // Volume names contain no colon, so this name cannot collide with one.
-        let mount_point = volumes.node.dirs.task_mounts(task.id).join(format!("{name}:{index}"));
+        let mount_point =
+            volumes.node.dirs.task_mounts_dir(task.id).join(format!("{name}:{index}"));
         let mounted = match mount_options.file_mode {
             0 => {
                 let user = task.container.user.as_deref();
@@ -88,15 +89,17 @@ fn locate(
             PartName::Node(_) => volumes.node.name.clone(),
             part => part.to_string(),
         };
-        MountError::Missing { part: format!("{name}/{part}"), dir }
+        MountError::PartDataMissing { part: format!("{name}/{part}"), dir }
     };
+    // `written` means that earlier tasks may have stored data, so a missing copy is an error and is not recreated.
     if assigned.written && !backing_path.exists() {
         return Err(missing(backing_path));
     }
     let mount_ref = volumes.mount_refs.acquire(dir.clone(), task.id.0);
-    let host_path = image_files::open(&volumes.node.file_systems, &mount_ref, assigned.format());
     let host_path =
-        host_path.map_err(|source| MountError::Directory { name: name.to_owned(), source })?;
+        image_files::open(&volumes.node.file_systems, &mount_ref, assigned.storage_format());
+    let host_path = host_path
+        .map_err(|source| MountError::PrepareDirectory { name: name.to_owned(), source })?;
     if assigned.written && !host_path.exists() {
         return Err(missing(host_path));
     }
@@ -121,12 +124,12 @@ pub fn data_dir(
 /// Unmounts a task's volumes after its container has exited, and releases its mount references. The contents of a
 /// directory are never removed, because it may still be mounted. Blocking.
 pub fn unmount(dirs: &VolumeDirs, task: TaskId, mount_refs: Vec<MountRef>) {
-    let dir = dirs.task_mounts(task);
+    let dir = dirs.task_mounts_dir(task);
     for mounted in fs::read_dir(&dir).into_iter().flatten().flatten() {
         unmount_at(&mounted.path());
     }
-    remove_empty(&dir);
+    remove_mount_point(&dir);
     for mount_ref in mount_refs {
-        external::release(dirs, &mount_ref);
+        external::unmount_if_last_user(dirs, &mount_ref);
     }
 }

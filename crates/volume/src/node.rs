@@ -28,7 +28,7 @@ pub struct LocalNode {
 /// Access to the worker's images and networks.
 #[async_trait]
 pub trait NodeServices: Send + Sync {
-    /// Pulls an image for a task that will follow its volume to this node.
+    /// Pulls the container image of a task that will start on this node once its volume has arrived.
     async fn pull_image(&self, image: &str) -> io::Result<()>;
     /// Returns the file that pins the network namespace of a container.
     fn network_namespace(&self, container: &str) -> Option<PathBuf>;

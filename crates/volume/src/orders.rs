@@ -31,7 +31,7 @@ pub struct AssignedVolume {
 }
 
 impl AssignedVolume {
-    pub fn format(&self) -> StorageFormat {
+    pub fn storage_format(&self) -> StorageFormat {
         StorageFormat { size_bytes: self.size_bytes, btrfs: self.btrfs }
     }
 
@@ -67,6 +67,6 @@ pub(crate) fn copy_from_pb(copy: pb::PartCopy) -> Result<PartCopy, InvalidCopy> 
 }
 
 /// Decodes a copy field that is mandatory in a work order.
-pub fn required_copy(copy: &Option<pb::PartCopy>) -> Result<PartCopy, InvalidCopy> {
+pub fn decode_required_copy(copy: &Option<pb::PartCopy>) -> Result<PartCopy, InvalidCopy> {
     copy_from_pb(copy.clone().ok_or(InvalidCopy::Absent)?)
 }

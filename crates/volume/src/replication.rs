@@ -48,8 +48,8 @@ impl ReplicationService {
         tokio::join!(self.primaries.run(), self.secondaries.run());
     }
 
-    /// Prepares a planned stop of the worker, after which second copies may take over. [`Self::run`] must keep running
-    /// meanwhile.
+    /// Stops the tasks of leased volumes and replicates their last changes before a planned stop of the worker, so that
+    /// second copies can take over without data loss. [`Self::run`] must keep running meanwhile.
     pub async fn send_final_rounds(&self, abort: impl Future<Output = ()>) {
         self.primaries.send_final_rounds(abort).await;
     }
@@ -63,11 +63,12 @@ impl ReplicationService {
         &self,
         incoming: IncomingConnection<impl PeerConnection>,
     ) -> io::Result<()> {
-        let (sender, line) = (incoming.sender.as_deref(), &incoming.request_line);
+        let (sender, line) = (incoming.sender_node_id.as_deref(), &incoming.request_line);
         let (reader, mut writer) = tokio::io::split(incoming.stream);
         let mut reader = BufReader::new(reader);
         match serde_json::from_str(line) {
             Ok(request) => self.secondaries.serve(sender, request, &mut reader, &mut writer).await,
+            // A first line that is not a replication request starts an rsync transfer.
             Err(_) => {
                 receiver::serve(&self.secondaries.volumes, sender, line, &mut reader, &mut writer)
                     .await

@@ -26,7 +26,7 @@ use nix::mount::{MntFlags, umount2};
 pub(crate) fn unmount_at(path: &Path) {
     // A container may mount a volume several times, so mounts can be stacked.
     while umount2(path, MntFlags::MNT_DETACH).is_ok() {}
-    remove_empty(path);
+    remove_mount_point(path);
 }
 
 /// Returns whether the path is a mount point, by comparing its device with its parent's.
@@ -39,7 +39,7 @@ pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
     }
 }
 
-pub(crate) fn remove_empty(path: &Path) {
+pub(crate) fn remove_mount_point(path: &Path) {
     // The mount point of a file mount is a file.
     let removed = if path.is_file() { fs::remove_file(path) } else { fs::remove_dir(path) };
     match removed {

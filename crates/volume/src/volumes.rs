@@ -49,7 +49,7 @@ impl LocalVolumes {
     pub fn new(node: LocalNode) -> Self {
         let (desired, orders) = watch::channel(pb::VolumeWork::default());
         Self {
-            leases: VolumeLeases::load(node.dirs.leases()),
+            leases: VolumeLeases::load(node.dirs.leases_dir()),
             node,
             desired,
             isolation: TaskIsolation::new(orders),
@@ -83,10 +83,11 @@ impl LocalVolumes {
 #[derive(Default)]
 pub(crate) struct WorkResults {
     /// The error of each transfer, keyed by [`transfer_key`]. An empty string means success.
-    pub sent: BTreeMap<(u64, bool), String>,
+    pub transfer_errors: BTreeMap<(u64, bool), String>,
     pub discarded: Vec<pb::PartCopy>,
     /// Tickets of the transfers that have copied all data except the latest changes, newest last. They are kept
-    /// separately from `sent`, because no work order lists such a transfer while its tasks are stopping.
+    /// separately from the transfer results, which are dropped when their work order disappears. That happens between
+    /// the pre-copy and the last round, while the tasks are stopping.
     precopied: VecDeque<u64>,
     /// The results of backups, checks and restores, keyed by ticket.
     finished: BTreeMap<u64, pb::FinishedWork>,
@@ -108,8 +109,8 @@ impl LocalVolumes {
         let mut results = lock(&self.results);
         results.discarded.retain(|copy| work.discard.contains(copy));
         let requested: BTreeSet<(u64, bool)> = work.send.iter().map(transfer_key).collect();
-        results.sent.retain(|key, _| requested.contains(key));
-        results.finished.retain(|ticket, _| has_ticket(&work, *ticket));
+        results.transfer_errors.retain(|key, _| requested.contains(key));
+        results.finished.retain(|ticket, _| has_backup_or_restore(&work, *ticket));
         drop(results);
         self.desired.send_replace(work);
         self.report_pending.notify_one();
@@ -120,7 +121,7 @@ impl LocalVolumes {
         let snapshots = snapshots::report(self);
         let (statuses, ready) = self.replication.report(&self.desired.borrow());
         let results = lock(&self.results);
-        let copied = results.sent.iter().map(|((ticket, last), error)| {
+        let copied = results.transfer_errors.iter().map(|((ticket, last), error)| {
             let (ticket, last, error) = (*ticket, *last, error.clone());
             pb::CopiedPart { ticket, last, error }
         });
@@ -137,7 +138,7 @@ impl LocalVolumes {
 
     /// Records the result of a backup, check or restore. It is reported for as long as the work orders list its ticket.
     pub fn record_finished(&self, finished: pb::FinishedWork) {
-        if has_ticket(&self.desired.borrow(), finished.ticket) {
+        if has_backup_or_restore(&self.desired.borrow(), finished.ticket) {
             lock(&self.results).finished.insert(finished.ticket, finished);
             self.report_pending.notify_one();
         }
@@ -152,13 +153,13 @@ impl LocalVolumes {
         lock(&self.results).precopied.contains(&item.ticket)
     }
 
-    pub(crate) fn is_sent(&self, item: &pb::SendPart) -> bool {
-        lock(&self.results).sent.contains_key(&transfer_key(item))
+    pub(crate) fn has_transfer_result(&self, item: &pb::SendPart) -> bool {
+        lock(&self.results).transfer_errors.contains_key(&transfer_key(item))
     }
 }
 
 /// Returns whether the work orders contain a backup, check or restore with this ticket.
-pub fn has_ticket(work: &pb::VolumeWork, ticket: u64) -> bool {
+pub fn has_backup_or_restore(work: &pb::VolumeWork, ticket: u64) -> bool {
     work.back_up.iter().any(|item| item.ticket == ticket)
         || work.restore.iter().any(|item| item.ticket == ticket)
 }

@@ -64,7 +64,7 @@ async fn run_transfers(volumes: &Arc<LocalVolumes>, sender: &Arc<dyn PartSender>
                         });
                         for item in work.send {
                             let key = transfer_key(&item);
-                            if handles.contains_key(&key) || volumes.is_sent(&item) {
+                            if handles.contains_key(&key) || volumes.has_transfer_result(&item) {
                                 continue;
                             }
                             let (volumes, sender, permits) = (volumes.clone(), sender.clone(), permits.clone());
@@ -77,6 +77,7 @@ async fn run_transfers(volumes: &Arc<LocalVolumes>, sender: &Arc<dyn PartSender>
         };
                                 let result = catch_panic(sender.send_part(&volumes, &item)).await;
                                 let result = result.unwrap_or_else(|panic| Err(panic.into()));
+                                // A mutant is a deliberate bug that tests can switch on, to prove that they detect it.
                                 if is(Mutant::ImageRemovedEarly) && item.last && result.is_ok() {
                                     discard(&volumes, item.from.unwrap_or_default()).await;
                                 }
@@ -97,7 +98,7 @@ async fn run_transfers(volumes: &Arc<LocalVolumes>, sender: &Arc<dyn PartSender>
                         if outcome.is_ok() {
                             results.record_precopy(key.0);
                         }
-                        results.sent.insert(key, outcome.err().map(|error| error.to_string()).unwrap_or_default());
+                        results.transfer_errors.insert(key, outcome.err().map(|error| error.to_string()).unwrap_or_default());
                         drop(results);
                         volumes.report_pending.notify_one();
                     }
@@ -148,8 +149,8 @@ async fn maintain_size(volumes: &LocalVolumes, part: pb::SizedPart) {
     }
 }
 
-/// Returns whether the copy has a mount reference. A cancelled restore may still be creating the copy, which would then
-/// never be removed.
+/// Returns whether the copy has a mount reference, so that its discard must wait. Otherwise a cancelled restore that is
+/// still running could recreate the copy after the discard, and the copy would never be removed.
 fn is_referenced(volumes: &LocalVolumes, copy: &pb::PartCopy) -> bool {
     copy_from_pb(copy.clone()).is_ok_and(|copy| {
         !volumes.mount_refs.acquire(volumes.node.dirs.copy_dir(&copy), 0).is_exclusive()

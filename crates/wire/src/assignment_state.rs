@@ -10,7 +10,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use sha2::{Digest as _, Sha256};
 
 use crate::DecodeError;
-use crate::dispatch::desired_from_str;
+use crate::dispatch::parse_desired_state;
 use crate::spec::field_error;
 
 /// The mutable fields of a task's assignment. All other fields are fixed for the lifetime of the task.
@@ -20,15 +20,16 @@ pub struct AssignmentState {
     pub revision: u32,
     pub desired: DesiredState,
     /// The Raft index at which the task was removed from load balancing, or 0 if it never served.
-    pub withdrawn: u64,
+    pub withdrawn_at_index: u64,
     pub target_ports: Vec<u16>,
+    /// The delay of the `StopAfter` disconnect policy, or 0 with any other policy.
     pub stop_after_ms: u64,
 }
 
 impl AssignmentState {
     /// Computes the state to send to a worker with the given feature version.
     pub fn new(service: &Service, task: &Task, worker_version: ClusterVersion) -> Self {
-        let mut target_ports: Vec<u16> = published_targets(service).collect();
+        let mut target_ports: Vec<u16> = published_tcp_targets(service).collect();
         if worker_version >= ClusterVersion::V0_3 {
             let mut route_ports = service.route_ports();
             route_ports.retain(|port| !target_ports.contains(port));
@@ -44,7 +45,7 @@ impl AssignmentState {
             } else {
                 task.desired
             },
-            withdrawn: task.withdrawn,
+            withdrawn_at_index: task.withdrawn_index,
             target_ports,
             stop_after_ms: match service.spec.disconnect {
                 DisconnectPolicy::StopAfter { after_ms } => after_ms,
@@ -62,8 +63,8 @@ impl AssignmentState {
                 .parse()
                 .map_err(|error| field_error("service_id", error))?,
             revision: assignment.revision,
-            desired: desired_from_str(&assignment.desired_state)?,
-            withdrawn: assignment.withdrawn,
+            desired: parse_desired_state(&assignment.desired_state)?,
+            withdrawn_at_index: assignment.withdrawn,
             target_ports: ports
                 .collect::<Result<_, _>>()
                 .map_err(|error| field_error("target_ports", error))?,
@@ -74,7 +75,7 @@ impl AssignmentState {
 
 /// Returns the published container ports on which a task is expected to listen. UDP ports are excluded, because there
 /// is no way to check whether a program receives datagrams.
-pub fn published_targets(service: &Service) -> impl Iterator<Item = u16> {
+pub fn published_tcp_targets(service: &Service) -> impl Iterator<Item = u16> {
     let tcp_ports = service.ports.iter().filter(|port| port.protocol == TransportProtocol::Tcp);
     tcp_ports.map(|port| port.target)
 }
@@ -85,8 +86,13 @@ pub fn digest(tasks: impl IntoIterator<Item = (TaskId, impl Borrow<AssignmentSta
     for (task, state) in tasks {
         let state = state.borrow();
         let desired = state.desired.to_string();
-        let numbers =
-            [task.0, state.service.0, state.revision.into(), state.withdrawn, state.stop_after_ms];
+        let numbers = [
+            task.0,
+            state.service.0,
+            state.revision.into(),
+            state.withdrawn_at_index,
+            state.stop_after_ms,
+        ];
         for number in
             numbers.into_iter().chain([desired.len() as u64, state.target_ports.len() as u64])
         {
@@ -109,7 +115,7 @@ mod tests {
             service: ServiceId(1),
             revision: 2,
             desired: DesiredState::Running,
-            withdrawn: 3,
+            withdrawn_at_index: 3,
             target_ports: vec![80],
             stop_after_ms: 4,
         }
@@ -121,7 +127,7 @@ mod tests {
             |state| state.service = ServiceId(9),
             |state| state.revision = 9,
             |state| state.desired = DesiredState::Shutdown,
-            |state| state.withdrawn = 9,
+            |state| state.withdrawn_at_index = 9,
             |state| state.target_ports.push(443),
             |state| state.stop_after_ms = 9,
         ];

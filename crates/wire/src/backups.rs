@@ -2,7 +2,8 @@
 
 use cluster_model::volume::backups::BackupMethod;
 
-/// Method name of a dump of the data that a restore replaced. Such a dump can be restored only by its id.
+/// Method name of a *set-aside* dump, which preserves the data that a restore replaced. Such a dump can be restored
+/// only by its id.
 pub const SET_ASIDE_METHOD: &str = "set-aside";
 
 /// Returns whether a backup with this method is a dump, which a command inside the task must restore.

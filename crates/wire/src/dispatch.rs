@@ -31,7 +31,7 @@ pub fn assignment_to_pb(
         slot: task.slot,
         revision: task.revision,
         desired_state: state.desired.to_string(),
-        withdrawn: state.withdrawn,
+        withdrawn: state.withdrawn_at_index,
         spec: spec.map(|spec| task_spec_to_pb(spec)),
         target_ports: state.target_ports.iter().copied().map(u32::from).collect(),
         generic: task
@@ -83,7 +83,7 @@ pub fn report_from_pb(report: pb::TaskReport) -> Result<StatusReport, DecodeErro
     Ok(StatusReport {
         conditions: conditions::from_pb(report.conditions.as_ref(), texts[0], texts[1]),
         task,
-        state: observed_from_str(&report.state)?,
+        state: parse_observed_state(&report.state)?,
         at_ms: report.at_ms,
         message,
         error,
@@ -111,12 +111,12 @@ pub fn report_to_pb(report: &StatusReport) -> pb::TaskReport {
     }
 }
 
-pub fn desired_from_str(text: &str) -> Result<DesiredState, DecodeError> {
+pub fn parse_desired_state(text: &str) -> Result<DesiredState, DecodeError> {
     DesiredState::from_name(text)
         .ok_or_else(|| field_error("desired_state", format!("`{text}` is unknown")))
 }
 
-pub fn observed_from_str(text: &str) -> Result<ObservedState, DecodeError> {
+pub fn parse_observed_state(text: &str) -> Result<ObservedState, DecodeError> {
     ObservedState::from_name(text)
         .ok_or_else(|| field_error("observed_state", format!("`{text}` is unknown")))
 }

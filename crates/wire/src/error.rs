@@ -131,7 +131,7 @@ impl ApiError {
     }
 
     /// Creates a [`Code::InvalidField`] error. The format of its message is a stable part of the API; see
-    /// [`split_field`].
+    /// [`split_field_error`].
     pub fn invalid_field(field: impl Display, problem: impl Display) -> Self {
         let error = Self::new(Code::InvalidField, format!("field `{field}`: {problem}"));
         error.with_subject(ErrorSubject::Field(field.to_string()))
@@ -143,7 +143,8 @@ impl ApiError {
         error.with_subject(ErrorSubject::Kind(kind.to_owned()))
     }
 
-    /// Marks a [`Code::NotNow`] as caused by the state of a service, which adds the hint to inspect the service.
+    /// If this is a [`Code::NotNow`] error (the object's current state does not allow the request), marks a service as
+    /// its subject. The error then includes the hint to inspect the service.
     #[must_use]
     pub fn about_service(self) -> Self {
         if self.code == Code::NotNow {
@@ -165,7 +166,7 @@ impl ApiError {
         let subject = (entry(FIELD_KEY).map(ErrorSubject::Field))
             .or_else(|| entry(KIND_KEY).map(ErrorSubject::Kind))
             .or_else(|| entry(RPC_KEY).map(ErrorSubject::Rpc))
-            .or_else(|| legacy::subject(code, status.message()));
+            .or_else(|| legacy::parse_error_subject(code, status.message()));
         // Early releases reported an unknown RPC as NotFound, which the caller of a removal would treat as success.
         let code =
             if matches!(subject, Some(ErrorSubject::Rpc(_))) { Code::OlderManager } else { code };
@@ -193,13 +194,13 @@ impl ApiError {
 
 /// Splits a message of [`ApiError::invalid_field`] into the field and the problem. Some callers only have the message,
 /// because the error type of the crate `client` is stable and has no field for an [`ErrorSubject`].
-pub fn split_field(message: &str) -> Option<(&str, &str)> {
-    let (field, rest) = strip_field(message)?;
+pub fn split_field_error(message: &str) -> Option<(&str, &str)> {
+    let (field, rest) = split_field_prefix(message)?;
     Some((field, rest.strip_prefix(": ")?))
 }
 
 /// Splits any message that begins with a field, such as that of [`Code::Immutable`], into the field and the rest.
-pub fn strip_field(message: &str) -> Option<(&str, &str)> {
+pub fn split_field_prefix(message: &str) -> Option<(&str, &str)> {
     message.strip_prefix("field `")?.split_once('`')
 }
 
@@ -301,7 +302,7 @@ pub fn no_rpc(path: &str) -> ApiError {
 }
 
 /// Returns the name of the RPC, if the status reports that the manager does not implement it.
-pub fn missing_rpc(status: &Status) -> Option<String> {
+pub fn unimplemented_rpc_name(status: &Status) -> Option<String> {
     match ApiError::from_status(status)?.subject? {
         ErrorSubject::Rpc(name) => Some(name),
         _ => None,
@@ -344,7 +345,7 @@ mod tests {
     fn subject_round_trips_independently_of_message() {
         let not_now = ApiError::new(Code::NotNow, "").about_service();
         let invalid = ApiError::invalid_field("ports[0]", "is taken");
-        assert_eq!(split_field(&invalid.message), Some(("ports[0]", "is taken")));
+        assert_eq!(split_field_error(&invalid.message), Some(("ports[0]", "is taken")));
         for error in [invalid, ApiError::not_found("node", "a"), no_rpc("/a.B/C"), not_now] {
             let sent = ApiError { message: "reworded".into(), ..error };
             assert_eq!(ApiError::from_status(&sent.clone().into()), Some(sent));
@@ -385,10 +386,13 @@ mod tests {
         for code in [Code::NotFound, Code::OlderManager] {
             let status: Status = ApiError::new(code, message.clone()).into();
             assert_eq!(code_of(&status), Some(Code::OlderManager));
-            assert_eq!(missing_rpc(&status).as_deref(), Some("ListVolumes"));
+            assert_eq!(unimplemented_rpc_name(&status).as_deref(), Some("ListVolumes"));
             assert!(hint_of(&status).is_some_and(|hint| hint.contains("upgrade")));
         }
         let not_found: Status = ApiError::not_found("volume", "data").into();
-        assert_eq!((code_of(&not_found), missing_rpc(&not_found)), (Some(Code::NotFound), None));
+        assert_eq!(
+            (code_of(&not_found), unimplemented_rpc_name(&not_found)),
+            (Some(Code::NotFound), None)
+        );
     }
 }

@@ -22,7 +22,7 @@ pub fn event(cursor: EventCursor, event: &Event) -> pb::ClusterEvent {
         task_id: event.task.map(|id| id.to_string()).unwrap_or_default(),
         user: event.user.clone(),
         follows: event.follows.map(|cursor| cursor.to_string()).unwrap_or_default(),
-        count: event.count(),
+        count: event.occurrences(),
         first_at_ms: event.repeats.map_or(event.at_ms, |repeats| repeats.first_at_ms),
         exit_code: match event.happened {
             EventDetail::Failed { exit_code, .. } => exit_code,

@@ -88,7 +88,7 @@ pub fn route_from_pb(route: pb::Route) -> Result<Route, DecodeError> {
         max_body_bytes: route.max_body_bytes,
         sticky: route.sticky,
         auth: route.auth,
-        allow: ranges_from_pb("allow", &route.allow)?,
+        allow: ip_ranges_from_pb("allow", &route.allow)?,
         compress: route.compress,
         request_headers: route.request_headers.into_iter().collect(),
         response_headers: route.response_headers.into_iter().collect(),
@@ -96,7 +96,7 @@ pub fn route_from_pb(route: pb::Route) -> Result<Route, DecodeError> {
 }
 
 /// Parses address ranges, each either in CIDR notation or a single address.
-pub fn ranges_from_pb(field: &str, ranges: &[String]) -> Result<Vec<IpNet>, DecodeError> {
+pub fn ip_ranges_from_pb(field: &str, ranges: &[String]) -> Result<Vec<IpNet>, DecodeError> {
     let decode = |text: &String| {
         let range = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
         range.map(|range| range.trunc()).map_err(|_| {

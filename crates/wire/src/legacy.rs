@@ -3,12 +3,12 @@
 use cluster_pb::control::v1::NodeImages;
 use cluster_pb::types::v1::Task;
 
-use crate::error::{Code, ErrorSubject, strip_field};
+use crate::error::{Code, ErrorSubject, split_field_prefix};
 
 const IMAGE_ABSENT_PREFIX: &str = "there is no image ";
 
 /// Parses the subject from an error message. Managers before 0.4.0 do not send it in the metadata.
-pub(crate) fn subject(code: Code, message: &str) -> Option<ErrorSubject> {
+pub(crate) fn parse_error_subject(code: Code, message: &str) -> Option<ErrorSubject> {
     if let Some(rest) = message.strip_prefix("there is no RPC `") {
         let (path, _) = rest.split_once('`')?;
         return Some(ErrorSubject::Rpc(path.rsplit('/').next()?.to_owned()));
@@ -20,7 +20,7 @@ pub(crate) fn subject(code: Code, message: &str) -> Option<ErrorSubject> {
             Some(ErrorSubject::Kind(kind.trim_end_matches([':', ' ']).to_owned()))
         }
         Code::NotNow => message.contains("service").then(|| ErrorSubject::Kind("service".into())),
-        _ => strip_field(message).map(|(field, _)| ErrorSubject::Field(field.to_owned())),
+        _ => split_field_prefix(message).map(|(field, _)| ErrorSubject::Field(field.to_owned())),
     }
 }
 
@@ -41,7 +41,7 @@ pub fn restarts_exhausted(task: &Task) -> bool {
 }
 
 /// Removes the output of a failed health check, which follows its exit status, from the message of a task or rollout.
-pub fn without_check_output(message: &str) -> &str {
+pub fn strip_health_check_output(message: &str) -> &str {
     let ends = ["exit code ", "killed by signal "].into_iter().filter_map(|marker| {
         let start = message.find(marker)?;
         Some(start + message[start..].find(": ")?)

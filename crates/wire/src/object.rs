@@ -64,7 +64,7 @@ pub fn service(state: &State, service: &Service) -> pb::Service {
 pub fn service_with_counts(state: &State, service: &Service, counts: TaskCounts) -> pb::Service {
     let mode = service.spec.mode;
     let TaskCounts { running, outdated, completed, .. } = counts;
-    let desired = desired_tasks(state, service, counts);
+    let desired = desired_task_count(state, service, counts);
     let addresses = state.addresses_of_service(service);
     let addresses: Vec<_> =
         addresses.map(|(id, address, _)| network_address((id, address))).collect();
@@ -85,12 +85,12 @@ pub fn service_with_counts(state: &State, service: &Service, counts: TaskCounts)
             .map(|current| rollout(current, service.rollout_message())),
         previous: service.previous.unwrap_or(0),
         completed,
-        run: mode.is_job().then(|| job_run(service.run)),
+        run: mode.is_job().then(|| job_run_to_pb(service.run)),
         parent_id: service.parent.map(|id| id.to_string()).unwrap_or_default(),
         // Only the planner evaluates cron schedules.
         next_launch_ms: 0,
-        // A launch is always scheduled at a whole minute. Any other value is not a launch, but the time from which the
-        // schedule applies.
+        // `last_launch_ms` holds either the time of the last launch or the time from which the schedule applies.
+        // Launches are scheduled at whole minutes, so any other value is reported as "no launch yet".
         last_launch_ms: match service.spec.job.schedule {
             Some(_) if service.last_launch_ms.is_multiple_of(MINUTE_MS) => service.last_launch_ms,
             _ => 0,
@@ -104,19 +104,19 @@ pub fn service_with_counts(state: &State, service: &Service, counts: TaskCounts)
 }
 
 /// Returns the number of tasks that should be running or, for a job, should complete.
-pub fn desired_tasks(state: &State, service: &Service, counts: TaskCounts) -> u32 {
+pub fn desired_task_count(state: &State, service: &Service, counts: TaskCounts) -> u32 {
     match service.mode() {
         ServiceMode::Replicated { replicas } => replicas,
         ServiceMode::ReplicatedJob { completions, .. } => completions,
-        ServiceMode::Global => counts.slots.max(eligible_nodes(state, service)),
+        ServiceMode::Global => counts.slots.max(count_eligible_nodes(state, service)),
         ServiceMode::GlobalJob => {
-            (counts.slots + counts.completed).max(eligible_nodes(state, service))
+            (counts.slots + counts.completed).max(count_eligible_nodes(state, service))
         }
     }
 }
 
 /// Returns the number of nodes that are eligible for a task of a global service or job.
-fn eligible_nodes(state: &State, service: &Service) -> u32 {
+fn count_eligible_nodes(state: &State, service: &Service) -> u32 {
     let Some(spec) = service.task_spec(service.revision) else { return 0 };
     let is_eligible = |node: &&Node| node.accepts_tasks() && spec.placement.allows_node(node);
     u32::try_from(state.nodes().filter(is_eligible).count()).unwrap_or(u32::MAX)
@@ -130,7 +130,7 @@ pub fn counts_as_running(state: &State, service: &Service, task: &Task) -> bool 
     } else {
         task.is_serving() && !state.awaits_restore(task)
     };
-    is_active && task.node.is_some_and(|node| !state.is_down(node))
+    is_active && task.node.is_some_and(|node| !state.is_node_down(node))
 }
 
 pub fn event(event: &ServiceEvent) -> pb::Event {
@@ -153,7 +153,7 @@ fn rollout(rollout: &Rollout, message: &str) -> pb::Rollout {
     }
 }
 
-fn job_run(run: JobRun) -> pb::JobRun {
+fn job_run_to_pb(run: JobRun) -> pb::JobRun {
     pb::JobRun {
         started_at_ms: run.started_at_ms,
         finished_at_ms: run.finished_at_ms,
@@ -162,7 +162,7 @@ fn job_run(run: JobRun) -> pb::JobRun {
 }
 
 /// Returns the retained revisions of a service, newest first.
-pub fn revisions(state: &State, service: &Service) -> Vec<pb::Revision> {
+pub fn revisions_to_pb(state: &State, service: &Service) -> Vec<pb::Revision> {
     let tasks = |number: u32| {
         let tasks = state.tasks_of_service(service.id);
         let count = tasks.filter(|task| task.fills_slot() && task.revision == number).count();
@@ -190,7 +190,8 @@ pub fn task(state: &State, task: &Task) -> pb::Task {
     let text = |text: &Option<std::sync::Arc<str>>| text.as_deref().unwrap_or("").to_owned();
     let addresses: Vec<_> = state.addresses_of_task(task).map(network_address).collect();
     let details = &task.status.details;
-    // The message of a task that has exited is for rollout gates, not for users.
+    // The message of a task that has exited is only used to decide whether a rollout may continue, so it is hidden from
+    // users.
     let message = if details.exit_code.is_some() { String::new() } else { text(&details.message) };
     let error = text(&details.error);
     pb::Task {
@@ -218,13 +219,13 @@ pub fn task(state: &State, task: &Task) -> pb::Task {
         not_before_ms: task.extras.not_before_ms,
         image: spec.map(|spec| spec.container.image.clone()).unwrap_or_default(),
         ready: task.status.ready && !state.awaits_restore(task),
-        beside: task.extras.beside.map(|id| id.to_string()).unwrap_or_default(),
+        beside: task.extras.overlaps_with.map(|id| id.to_string()).unwrap_or_default(),
         crash_loop: task.reason == TaskReason::Restart
             && task.restarts > 1
             && task.desired == DesiredState::Ready,
         target_node_name: task
             .extras
-            .target
+            .pinned_node
             .and_then(|id| state.node(id))
             .map(|node| node.name.clone())
             .unwrap_or_default(),
@@ -238,7 +239,7 @@ fn network_address((network, address): (NetworkId, Ipv4Addr)) -> pb::NetworkAddr
 }
 
 pub fn node(state: &State, node: &Node) -> pb::Node {
-    let usage = state.usage(node.id);
+    let usage = state.node_usage(node.id);
     pb::Node {
         id: node.id.to_string(),
         version: node.version,
@@ -332,11 +333,11 @@ pub fn description_from_pb(pb: pb::NodeDescription) -> Result<NodeDescription, D
     })
 }
 
-pub fn endpoints(endpoints: &ServiceEndpoints) -> dispatcher::ServiceEndpoints {
+pub fn endpoints_to_pb(endpoints: &ServiceEndpoints) -> dispatcher::ServiceEndpoints {
     dispatcher::ServiceEndpoints {
         service_id: endpoints.service.to_string(),
         service_name: endpoints.name.clone(),
-        backends: endpoints.backends.iter().map(backend).collect(),
+        backends: endpoints.backends.iter().map(backend_to_pb).collect(),
         route_ports: endpoints.route_ports.iter().copied().map(u32::from).collect(),
         ..endpoints_with_ports(&endpoints.ports)
     }
@@ -367,7 +368,7 @@ fn endpoints_with_ports(specs: &[PortSpec]) -> dispatcher::ServiceEndpoints {
     }
 }
 
-pub fn backend(backend: &ServiceBackend) -> dispatcher::Backend {
+pub fn backend_to_pb(backend: &ServiceBackend) -> dispatcher::Backend {
     dispatcher::Backend {
         task_id: backend.task.to_string(),
         node_id: backend.node.to_string(),

@@ -9,7 +9,7 @@ use crate::DecodeError;
 use crate::spec::field_error;
 
 pub fn dependencies_from_pb(
-    after: Vec<pb::Dependency>,
+    dependencies: Vec<pb::Dependency>,
 ) -> Result<Vec<ServiceDependency>, DecodeError> {
     let decode = |(index, dependency): (usize, pb::Dependency)| {
         let condition = match PbCondition::try_from(dependency.condition) {
@@ -25,7 +25,7 @@ pub fn dependencies_from_pb(
         let pb::Dependency { service, optional, since, .. } = dependency;
         Ok(ServiceDependency { service, condition, is_required: !optional, since })
     };
-    after.into_iter().enumerate().map(decode).collect()
+    dependencies.into_iter().enumerate().map(decode).collect()
 }
 
 pub fn dependency_to_pb(dependency: &ServiceDependency) -> pb::Dependency {
@@ -44,7 +44,7 @@ pub fn dependency_to_pb(dependency: &ServiceDependency) -> pb::Dependency {
 }
 
 /// Converts a queued change to protobuf. `pending` are its unmet dependencies, which only the planner can determine.
-pub fn queued_change<'a>(
+pub fn queued_change_to_pb<'a>(
     queued: &QueuedChange,
     pending: impl Iterator<Item = &'a ServiceDependency>,
 ) -> pb::QueuedChange {

@@ -12,7 +12,7 @@ const MAX_COMPILED_BYTES: usize = 2 << 20;
 pub const MAX_CONTEXT_LINES: u32 = 1000;
 
 /// Validates a search and compiles its pattern. Returns `None` if the pattern is empty, so that all lines match.
-pub fn pattern(search: &pb::LogSearch) -> Result<Option<Regex>, ApiError> {
+pub fn compile_pattern(search: &pb::LogSearch) -> Result<Option<Regex>, ApiError> {
     let invalid = |field: &str, problem: &str| {
         ApiError::invalid_field(format_args!("search.{field}"), problem)
     };
@@ -52,9 +52,9 @@ mod tests {
     #[test]
     fn invalid_search_error_names_field_and_reason() {
         let search = |text: &str| pb::LogSearch { pattern: text.into(), ..Default::default() };
-        let error_text = |search| pattern(&search).unwrap_err().to_string();
-        assert!(pattern(&search("")).unwrap().is_none());
-        assert!(pattern(&search(r"<img \w{32}@\w+")).unwrap().is_some());
+        let error_text = |search| compile_pattern(&search).unwrap_err().to_string();
+        assert!(compile_pattern(&search("")).unwrap().is_none());
+        assert!(compile_pattern(&search(r"<img \w{32}@\w+")).unwrap().is_some());
         let unclosed = error_text(search("main("));
         assert!(unclosed.contains("`search.pattern`: is no regular expression: unclosed group;"));
         assert!(error_text(search("((a{100}){100}){100}")).contains("is too large"));

@@ -19,7 +19,7 @@ pub use ports::from_pb as port_from_pb;
 pub use volume::{from_pb as volume_spec_from_pb, to_pb as volume_spec_to_pb};
 
 /// Default grace period between a container's stop signal and SIGKILL.
-pub const STOP_GRACE_PERIOD_MS: u64 = 10_000;
+pub const DEFAULT_STOP_GRACE_PERIOD_MS: u64 = 10_000;
 
 /// An invalid field of a protobuf message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,7 +56,7 @@ pub fn service_spec_from_pb(spec: pb::ServiceSpec) -> Result<ServiceSpec, Decode
         rollback: policy::update_from_pb("rollback", spec.rollback)?,
         disconnect: policy::disconnect_from_pb(spec.disconnect)?,
         priority: policy::priority_from_pb(spec.priority)?,
-        max_unavailable: policy::parse_amount("max_unavailable", &spec.max_unavailable)?,
+        max_unavailable: policy::parse_count_or_percent("max_unavailable", &spec.max_unavailable)?,
         job: policy::job_from_pb(spec.job)?,
     })
 }
@@ -132,7 +132,7 @@ fn container_from_pb(spec: pb::ContainerSpec) -> Result<ContainerSpec, DecodeErr
     });
     let env = env.collect::<Result<_, _>>()?;
     let mut options = options::from_pb(*spec.options.unwrap_or_default())?;
-    options.volume_mounts = volume_mounts(&spec.mounts)?;
+    options.volume_mounts = mount_options_by_target(&spec.mounts)?;
     let mounts =
         spec.mounts.into_iter().enumerate().map(|(index, mount)| mount_from_pb(index, mount));
     Ok(ContainerSpec {
@@ -146,7 +146,7 @@ fn container_from_pb(spec: pb::ContainerSpec) -> Result<ContainerSpec, DecodeErr
         mounts: mounts.collect::<Result<_, _>>()?,
         read_only: spec.read_only,
         stop_signal: spec.stop_signal,
-        stop_grace_period_ms: spec.stop_grace_period_ms.unwrap_or(STOP_GRACE_PERIOD_MS),
+        stop_grace_period_ms: spec.stop_grace_period_ms.unwrap_or(DEFAULT_STOP_GRACE_PERIOD_MS),
         labels: spec.labels,
         options,
     })
@@ -171,7 +171,9 @@ fn container_to_pb(spec: &ContainerSpec) -> pb::ContainerSpec {
 }
 
 /// Collects the options of the mounts that set any, such as a subpath or `no_copy`, keyed by target path.
-fn volume_mounts(mounts: &[pb::Mount]) -> Result<BTreeMap<String, VolumeMount>, DecodeError> {
+fn mount_options_by_target(
+    mounts: &[pb::Mount],
+) -> Result<BTreeMap<String, VolumeMount>, DecodeError> {
     let mut by_target = BTreeMap::new();
     for (index, mount) in mounts.iter().enumerate() {
         let options = VolumeMount {

@@ -36,8 +36,10 @@ pub enum NodeRole {
 /// The state of a volume's second copy (its replica on another node), without the data that the model attaches to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyStatus {
+    /// The initial synchronization is not complete.
     Filling,
     Current,
+    /// The copy lags behind its source.
     Late,
 }
 

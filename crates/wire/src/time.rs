@@ -14,12 +14,12 @@ pub fn from_headers(headers: &MetadataMap) -> Option<u64> {
 
 /// Formats an age in Docker's style, such as `5 seconds ago`. A time in the future is shown as "just now", because
 /// clocks can be skewed.
-pub fn ago(then_ms: u64, now_ms: u64) -> String {
+pub fn format_time_ago(then_ms: u64, now_ms: u64) -> String {
     if then_ms == 0 {
         return "never".to_owned();
     }
     match now_ms.saturating_sub(then_ms) {
         0..1000 => "just now".to_owned(),
-        ms => format!("{} ago", duration::rounded(ms)),
+        ms => format!("{} ago", duration::format_rounded(ms)),
     }
 }

@@ -2,7 +2,8 @@
 
 use cluster_pb::control::v1::InUse;
 
-/// Adds `usage` to `sum`. Absolute amounts are added; for utilization of a limit, the maximum is kept.
+/// Adds `usage` to `sum`. Absolute amounts are added. The `permille` fields are the utilization of a limit, which
+/// cannot be summed, so their maximum is kept.
 pub fn add(sum: &mut InUse, usage: &InUse) {
     *sum = InUse {
         cpu_microcores: sum.cpu_microcores.saturating_add(usage.cpu_microcores),
@@ -17,6 +18,6 @@ pub fn add(sum: &mut InUse, usage: &InUse) {
     };
 }
 
-pub fn cores(in_use: &InUse) -> f64 {
+pub fn cpu_cores(in_use: &InUse) -> f64 {
     in_use.cpu_microcores as f64 / 1e6
 }

@@ -23,7 +23,10 @@ pub fn from_headers(headers: &MetadataMap) -> ClusterVersion {
 }
 
 /// Rejects a request field that a manager of this version would silently ignore.
-pub fn check(requirement: &VersionRequirement, manager: ClusterVersion) -> Result<(), ApiError> {
+pub fn check_supported(
+    requirement: &VersionRequirement,
+    manager: ClusterVersion,
+) -> Result<(), ApiError> {
     if ClusterVersion::from(requirement.version) <= manager {
         return Ok(());
     }
@@ -72,10 +75,10 @@ mod tests {
         ];
         for requirement in requirements.map(Option::unwrap) {
             assert_eq!(
-                check(&requirement, ClusterVersion(9)).unwrap_err().code,
+                check_supported(&requirement, ClusterVersion(9)).unwrap_err().code,
                 Code::OlderManager
             );
-            check(&requirement, ClusterVersion::V0_4).unwrap();
+            check_supported(&requirement, ClusterVersion::V0_4).unwrap();
         }
         assert_eq!(min_version(&pb::UpdateClusterRequest::default()), None);
     }
@@ -94,8 +97,8 @@ mod tests {
         let spec = Some(types::ServiceSpec { task, ..Default::default() });
         let requirement =
             min_version(&pb::CreateServiceRequest { spec, ..Default::default() }).unwrap();
-        let message = check(&requirement, ClusterVersion::V0_2).unwrap_err().message;
+        let message = check_supported(&requirement, ClusterVersion::V0_2).unwrap_err().message;
         assert!(message.starts_with("field `mounts[1].volume.protection`: "), "{message}");
-        check(&requirement, ClusterVersion::V0_3).unwrap();
+        check_supported(&requirement, ClusterVersion::V0_3).unwrap();
     }
 }

@@ -13,7 +13,7 @@ use cluster_pb::control::v1::{
 };
 
 use crate::states::{CopyStatus, HasState};
-use crate::time::ago;
+use crate::time::format_time_ago;
 pub use remedies::{missing_copy_remedy, stalled_copy_remedy};
 
 /// Maximum number of volume warnings that are listed. A single node that is down can affect hundreds of parts.
@@ -39,7 +39,7 @@ pub fn from_pb(warning: pb::Warning) -> Option<ClusterWarning> {
 }
 
 /// Returns a warning if the backup target is missing, or if the backup of the cluster's state failed or is overdue.
-pub fn for_settings(
+pub fn backup_settings_warning(
     data: &GetDataSettingsResponse,
     volumes: &[Volume],
     now_ms: u64,
@@ -61,7 +61,7 @@ pub fn for_settings(
         return Some(ClusterWarning::new(Kind::StateBackupFailed, "", text));
     }
     (at_ms > 0 && now_ms.saturating_sub(at_ms) > STATE_BACKUP_OVERDUE_MS).then(|| {
-        let last = ago(at_ms, now_ms);
+        let last = format_time_ago(at_ms, now_ms);
         let text = format!(
             "the backup of the cluster's state is overdue: the last one is from {last}; \
              `clusterctl cluster snapshot save FILE` saves the state meanwhile"
@@ -71,11 +71,11 @@ pub fn for_settings(
 }
 
 /// Returns the warning texts for all parts of the volumes. Warnings beyond the limit are only counted.
-pub fn for_volumes(volumes: &[Volume], now_ms: u64) -> Vec<String> {
+pub fn volume_warning_texts(volumes: &[Volume], now_ms: u64) -> Vec<String> {
     let parts =
         volumes.iter().flat_map(|volume| volume.parts.iter().map(move |part| (volume, part)));
     let mut warnings: Vec<String> = parts
-        .flat_map(|(volume, part)| for_part(volume, part, now_ms))
+        .flat_map(|(volume, part)| warnings_for_part(volume, part, now_ms))
         .map(|warning| warning.text)
         .collect();
     if warnings.len() > MAX_LISTED_WARNINGS {
@@ -88,7 +88,8 @@ pub fn for_volumes(volumes: &[Volume], now_ms: u64) -> Vec<String> {
 /// Builds a warning about one part. The warning's object is the volume, so that all of its parts raise a single alert.
 pub fn part_warning(volume: &Volume, part: &VolumePart, kind: Kind, text: &str) -> ClusterWarning {
     let text = format!("volume {}/{}: {text}", volume.name, part.name);
-    // The loss of a copy's node must not hide an unrelated problem, such as a failed backup.
+    // A copy's node is listed only in warnings about that copy. Otherwise the loss of that node would hide an unrelated
+    // problem, such as a failed backup.
     let copy = match kind {
         Kind::SecondCopyStalled => part.second.as_ref(),
         Kind::ReplacementCopyStalled => part.replacement.as_ref(),
@@ -101,7 +102,7 @@ pub fn part_warning(volume: &Volume, part: &VolumePart, kind: Kind, text: &str) 
     }
 }
 
-pub fn for_part(volume: &Volume, part: &VolumePart, now_ms: u64) -> Vec<ClusterWarning> {
+pub fn warnings_for_part(volume: &Volume, part: &VolumePart, now_ms: u64) -> Vec<ClusterWarning> {
     let part_name = format!("{}/{}", volume.name, part.name);
     let protection = volume.spec.as_ref().and_then(|spec| spec.protection.as_ref());
     if part.of_node && protection.is_some_and(|protection| protection.backup_every_ms > 0) {
@@ -113,8 +114,8 @@ pub fn for_part(volume: &Volume, part: &VolumePart, now_ms: u64) -> Vec<ClusterW
         return vec![part_warning(volume, part, Kind::BackupImpossible, &text)];
     }
     let checks = [
-        (Kind::RollbackFailed, remedies::failed_rollback(part)),
-        (Kind::TakeoverBlocked, remedies::blocked_takeover(part)),
+        (Kind::RollbackFailed, remedies::failed_rollback_text(part)),
+        (Kind::TakeoverBlocked, remedies::blocked_takeover_text(part)),
         check_copies(volume, &part_name, part),
         (Kind::ReplacementCopyStalled, check_replacement(part)),
     ];
@@ -176,7 +177,7 @@ fn check_copies(volume: &Volume, part_name: &str, part: &VolumePart) -> WarningC
         Some(CopyStatus::Late) => {
             let age = second
                 .age_ms
-                .map(|ms| format!(", {} old", duration::rounded(ms)))
+                .map(|ms| format!(", {} old", duration::format_rounded(ms)))
                 .unwrap_or_default();
             let advice = match part.node_down {
                 true => format!(
@@ -218,23 +219,30 @@ fn check_replacement(part: &VolumePart) -> Option<String> {
 fn check_backups(part_name: &str, part: &VolumePart, now_ms: u64) -> [WarningCheck; 4] {
     let failed = |operation: &str, outcome: Option<&WorkOutcome>| {
         let WorkOutcome { at_ms, error, .. } = outcome?;
-        Some(format!("{operation} failed {}: {}", ago(*at_ms, now_ms), non_empty(error)?))
+        Some(format!(
+            "{operation} failed {}: {}",
+            format_time_ago(*at_ms, now_ms),
+            non_empty(error)?
+        ))
     };
     let backup = part.backups.clone().unwrap_or_default();
     let overdue = backup.overdue.then(|| match &backup.last {
         Some(last) => {
-            format!("its backup is overdue: the last good one is from {}", ago(last.at_ms, now_ms))
+            format!(
+                "its backup is overdue: the last good one is from {}",
+                format_time_ago(last.at_ms, now_ms)
+            )
         }
         None => "its backup is overdue: there is none yet".to_owned(),
     });
     let overdue =
         overdue.map(|text| format!("{text}; `clusterctl volume backup {part_name}` makes one now"));
-    let backed_up = failed("its last backup", backup.backed_up.as_ref())
+    let backup_failure = failed("its last backup", backup.backed_up.as_ref())
         .map(|text| format!("{text}; `clusterctl volume backup {part_name}` tries again"));
-    let checked = failed("the last check of its backups", backup.checked.as_ref())
+    let check_failure = failed("the last check of its backups", backup.checked.as_ref())
         .map(|text| format!("{text}; `clusterctl volume verify {part_name}` checks again"));
     // A failed restore is retried, and the part's tasks wait in the meantime.
-    let restored = failed("its restore", part.restored.as_ref().filter(|_| part.restoring)).map(|text| {
+    let restore_failure = failed("its restore", part.restored.as_ref().filter(|_| part.restoring)).map(|text| {
         format!(
             "{text}; to try other data, choose from `clusterctl volume backups {part_name}` and run \
              `clusterctl volume restore {part_name} --backup ID`"
@@ -242,9 +250,9 @@ fn check_backups(part_name: &str, part: &VolumePart, now_ms: u64) -> [WarningChe
     });
     [
         (Kind::BackupOverdue, overdue),
-        (Kind::BackupFailed, backed_up),
-        (Kind::BackupCheckFailed, checked),
-        (Kind::RestoreFailed, restored),
+        (Kind::BackupFailed, backup_failure),
+        (Kind::BackupCheckFailed, check_failure),
+        (Kind::RestoreFailed, restore_failure),
     ]
 }
 

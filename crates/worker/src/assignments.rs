@@ -23,7 +23,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_volume::orders::AssignedVolume;
 use cluster_wire::DecodeError;
 use cluster_wire::assignment_state::{self, AssignmentState};
-use cluster_wire::dispatch::{desired_from_str, gate_from_pb};
+use cluster_wire::dispatch::{gate_from_pb, parse_desired_state};
 use cluster_wire::spec::task_spec_from_pb;
 use serde::{Deserialize, Serialize};
 
@@ -67,20 +67,20 @@ pub struct Assignment {
     pub slot: u32,
     pub revision: u32,
     pub desired: DesiredState,
-    /// Endpoints version that all workers must have applied before the task gets its stop signal. Zero if the task
-    /// never received traffic.
+    /// Version of the endpoint table that removed the task from load balancing. All workers must have applied it before
+    /// the task gets its stop signal. Zero if the task never received traffic.
     pub withdrawn_version: u64,
     pub target_ports: Vec<u16>,
     /// Named generic resources that are allocated to the task, by kind.
-    pub generic: Vec<(String, Vec<String>)>,
+    pub generic_resources: Vec<(String, Vec<String>)>,
     /// The worker stops the task after this long without contact with a manager. Zero means never.
     pub stop_after_ms: u64,
     /// The task's addresses in the cluster's networks, primary network first.
     pub addresses: Vec<(String, Ipv4Addr)>,
     /// Volumes that are cluster objects. The task's other volumes are plain directories on the node.
     pub volumes: Vec<AssignedVolume>,
-    /// The rollout gate that is configured for the task, if any.
-    pub gate: Option<RolloutGate>,
+    /// The requirements that the task must meet before it counts as ready in a rollout, if any are configured.
+    pub rollout_gate: Option<RolloutGate>,
     /// The spec, which the tasks of a revision share. [`store`] writes it only once.
     pub spec: Arc<TaskSpec>,
 }
@@ -115,7 +115,7 @@ impl AssignmentTable {
                 service: assignment.service,
                 revision: assignment.revision,
                 desired: assignment.desired,
-                withdrawn: assignment.withdrawn_version,
+                withdrawn_at_index: assignment.withdrawn_version,
                 target_ports: assignment.target_ports.clone(),
                 stop_after_ms: assignment.stop_after_ms,
             };
@@ -156,7 +156,7 @@ pub struct AssignmentReceiver {
     /// Whether this session has received a full set.
     has_full_set: bool,
     /// The table under construction, until the last chunk of a set arrives.
-    partial: Option<AssignmentTable>,
+    partial_table: Option<AssignmentTable>,
     /// Specs received in this session, by service and revision.
     specs: HashMap<(ServiceId, u32), Arc<TaskSpec>>,
     /// Error messages for the specs of this session that could not be decoded.
@@ -186,9 +186,10 @@ impl AssignmentReceiver {
             return Err(AssignmentError::SequenceGap { expected, got: message.sequence });
         }
         self.sequence = expected;
-        let mut next = match self.partial.take() {
+        let mut next = match self.partial_table.take() {
             Some(partial) => partial,
             None if message.full => AssignmentTable::default(),
+            // The manager confirmed that the table whose digest this node sent in its hello is up to date.
             None if message.as_held => {
                 let specs = current.tasks.values();
                 let specs = specs.map(|task| ((task.service, task.revision), task.spec.clone()));
@@ -212,7 +213,7 @@ impl AssignmentReceiver {
             return Err(AssignmentError::TooManyTasks);
         }
         if message.more {
-            self.partial = Some(next);
+            self.partial_table = Some(next);
             return Ok(None);
         }
         self.has_full_set = true;
@@ -259,7 +260,7 @@ impl AssignmentReceiver {
             return Ok(None);
         };
         self.specs.insert(key, spec.clone());
-        let desired = desired_from_str(&message.desired_state).map_err(decode)?;
+        let desired = parse_desired_state(&message.desired_state).map_err(decode)?;
         let addresses = match existing {
             // A task keeps its addresses for its whole lifetime.
             Some(existing) if !existing.addresses.is_empty() => existing.addresses.clone(),
@@ -287,7 +288,7 @@ impl AssignmentReceiver {
             desired: existing.map_or(desired, |existing| existing.desired.max(desired)),
             withdrawn_version: message.withdrawn,
             target_ports: target_ports.collect::<Result<_, _>>()?,
-            generic: message
+            generic_resources: message
                 .generic
                 .into_iter()
                 .map(|resource| (resource.kind, resource.names))
@@ -295,7 +296,7 @@ impl AssignmentReceiver {
             stop_after_ms: message.stop_after_ms,
             addresses,
             volumes,
-            gate: message.gate.map(gate_from_pb).transpose().map_err(decode)?,
+            rollout_gate: message.gate.map(gate_from_pb).transpose().map_err(decode)?,
             spec,
         }))
     }

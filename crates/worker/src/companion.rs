@@ -41,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The worker's handle to a companion process.
 pub struct Companion<K: CompanionKind> {
-    sockets: SocketPaths,
+    socket_paths: SocketPaths,
     settings: K::Settings,
     /// A change counter, and the desired state.
     desired: Mutex<(u64, K::DesiredState)>,
@@ -68,7 +68,7 @@ impl<K: CompanionKind> Companion<K> {
         configure: impl FnOnce(&mut Command),
     ) -> anyhow::Result<Self> {
         let companion = Self {
-            sockets: SocketPaths::new::<K>(run_dir),
+            socket_paths: SocketPaths::new::<K>(run_dir),
             settings,
             desired: Mutex::new((0, desired)),
             link: watch::Sender::new(None),
@@ -129,7 +129,7 @@ impl<K: CompanionKind> Companion<K> {
     }
 
     /// Like [`Companion::apply`], but also sends the request to retired processes that still have connections.
-    pub async fn apply_to_all(&self, request: K::Request) -> Vec<K::Reply> {
+    pub async fn apply_and_broadcast(&self, request: K::Request) -> Vec<K::Reply> {
         self.record(&request);
         self.broadcast(&request).await
     }
@@ -138,7 +138,7 @@ impl<K: CompanionKind> Companion<K> {
     pub async fn retire(&self) {
         let link = self.link.borrow().clone();
         // Rename the socket first, or the process would be mistaken for the active one.
-        if let (Some(link), Ok(())) = (link, self.sockets.mark_replaced()) {
+        if let (Some(link), Ok(())) = (link, self.socket_paths.mark_replaced()) {
             link.control(ControlRequest::Retire).await;
         }
     }
@@ -165,9 +165,10 @@ impl<K: CompanionKind> Companion<K> {
 
     async fn connect(&self, configure: impl FnOnce(&mut Command)) -> anyhow::Result<()> {
         let (link, predecessors) =
-            start::connect_or_spawn::<K>(&self.sockets, &self.settings, configure).await?;
+            start::connect_or_spawn::<K>(&self.socket_paths, &self.settings, configure).await?;
         let mut retired = Vec::new();
         for old in predecessors {
+            // Fetch the old process's settings and desired state.
             match old.control(ControlRequest::Recall).await {
                 Some(ControlReply::Recalled { settings, wanted })
                     if K::node_id(&settings) == K::node_id(&self.settings) =>
@@ -183,7 +184,8 @@ impl<K: CompanionKind> Companion<K> {
         for old in &retired {
             old.control(ControlRequest::Retire).await;
         }
-        // Always disable port sharing: an earlier worker may have died before it did so.
+        // Always disable port sharing: an earlier worker may have enabled it for an upgrade, and died before disabling
+        // it.
         link.control(ControlRequest::Share { shares: false }).await;
         *lock(&self.retired) = retired;
         Ok(())

@@ -36,8 +36,9 @@ pub struct SessionState {
     pub connected: bool,
     /// Some session of this process has received its full set, so the assignments do not just come from disk and new
     /// containers may be created.
-    pub synced: bool,
-    /// The endpoints version that every live worker has applied.
+    pub was_ever_synced: bool,
+    /// The newest version of the endpoint table that every live worker has applied. Tasks that were removed from load
+    /// balancing up to this version get no new connections.
     pub withdrawn_version: u64,
     /// The task supervisors have received the open session's full set.
     pub assignments_applied: bool,
@@ -46,14 +47,14 @@ pub struct SessionState {
 /// The time of this node's last contact with a manager, which is persisted across worker restarts.
 pub struct ManagerContact {
     /// Send time of the newest acknowledged heartbeat.
-    contact_ms: AtomicU64,
+    last_contact_ms: AtomicU64,
     /// Whether this process has received an acknowledgement.
     was_acknowledged: AtomicBool,
     /// Notifies waiters of each acknowledgement.
     pub acknowledged: Notify,
     saved_ms: AtomicU64,
     /// Whether a write is in progress. If a write hangs, no further writes may pile up behind it.
-    saving: AtomicBool,
+    is_saving: AtomicBool,
     /// Number of consecutive failed writes.
     failures: AtomicU32,
     path: PathBuf,
@@ -72,11 +73,11 @@ impl ManagerContact {
         let contact_ms =
             read_stored(&path).map_or(started_ms, |stored_ms| stored_ms.min(started_ms));
         Self {
-            contact_ms: AtomicU64::new(contact_ms),
+            last_contact_ms: AtomicU64::new(contact_ms),
             was_acknowledged: AtomicBool::new(false),
             acknowledged: Notify::new(),
             saved_ms: AtomicU64::new(0),
-            saving: AtomicBool::new(false),
+            is_saving: AtomicBool::new(false),
             failures: AtomicU32::new(0),
             path,
         }
@@ -84,7 +85,7 @@ impl ManagerContact {
 
     /// Records that a manager acknowledged the heartbeat that was sent at `sent`.
     pub fn acknowledge(&self, sent: BootInstant) {
-        self.contact_ms.fetch_max(sent.0, Ordering::AcqRel);
+        self.last_contact_ms.fetch_max(sent.0, Ordering::AcqRel);
         self.was_acknowledged.store(true, Ordering::Release);
         self.acknowledged.notify_waiters();
     }
@@ -97,21 +98,21 @@ impl ManagerContact {
 
     /// Returns the time since the newest acknowledged heartbeat was sent.
     pub fn elapsed_ms(&self) -> u64 {
-        now_ms().saturating_sub(self.contact_ms.load(Ordering::Acquire))
+        now_ms().saturating_sub(self.last_contact_ms.load(Ordering::Acquire))
     }
 
     /// Saves the time of contact. There is no fsync, because no task that depends on it survives a power failure. Does
     /// nothing while another call is writing. Blocking.
     pub fn save(&self) {
-        if self.saving.swap(true, Ordering::AcqRel) {
+        if self.is_saving.swap(true, Ordering::AcqRel) {
             return;
         }
         self.write();
-        self.saving.store(false, Ordering::Release);
+        self.is_saving.store(false, Ordering::Release);
     }
 
     fn write(&self) {
-        let contact_ms = self.contact_ms.load(Ordering::Acquire);
+        let contact_ms = self.last_contact_ms.load(Ordering::Acquire);
         let bytes = serde_json::to_vec(&StoredContact { boot_id: boot_id(), heard_ms: contact_ms })
             .unwrap_or_default();
         match atomic_file::replace_unsynced(&self.path, &bytes) {
@@ -135,10 +136,10 @@ impl ManagerContact {
 
     /// Returns whether the time on disk is outdated and no write is in progress.
     pub fn needs_saving(&self) -> bool {
-        if self.saving.load(Ordering::Acquire) {
+        if self.is_saving.load(Ordering::Acquire) {
             return false;
         }
-        let contact_ms = self.contact_ms.load(Ordering::Acquire);
+        let contact_ms = self.last_contact_ms.load(Ordering::Acquire);
         contact_ms.saturating_sub(self.saved_ms.load(Ordering::Acquire)) >= SAVE_INTERVAL_MS
     }
 }
@@ -218,16 +219,16 @@ mod tests {
         let contact = ManagerContact::load(path.clone());
         assert!(contact.elapsed_ms() < 1000, "counts from the start of the process");
         let long_ago = BootInstant(now_ms().saturating_sub(50_000));
-        contact.contact_ms.store(long_ago.0, Ordering::Release);
+        contact.last_contact_ms.store(long_ago.0, Ordering::Release);
         contact.save();
         let elapsed_ms = ManagerContact::load(path.clone()).elapsed_ms();
         let expected = now_ms().min(50_000);
         assert!((expected..expected + 5000).contains(&elapsed_ms), "{elapsed_ms}");
         contact.acknowledge(BootInstant::now());
         assert!(contact.needs_saving());
-        contact.saving.store(true, Ordering::Release);
+        contact.is_saving.store(true, Ordering::Release);
         assert!(!contact.needs_saving(), "one write at a time");
-        contact.saving.store(false, Ordering::Release);
+        contact.is_saving.store(false, Ordering::Release);
         assert!(contact.elapsed_ms() < 1000);
         contact.acknowledge(long_ago);
         assert!(contact.elapsed_ms() < 1000, "an older acknowledgement is ignored");

@@ -42,8 +42,8 @@ pub struct DockerSocketGuard {
 }
 
 /// Returns the socket path for this start of the worker. Sockets of earlier starts remain until they are unmounted.
-pub fn path(node: &Node, task: TaskId) -> PathBuf {
-    node.data.docker_sockets(task).join(format!("{}.sock", node.boot))
+pub fn socket_path(node: &Node, task: TaskId) -> PathBuf {
+    node.data.docker_sockets(task).join(format!("{}.sock", node.boot_count))
 }
 
 pub fn listen(
@@ -54,7 +54,7 @@ pub fn listen(
     let dir = node.data.docker_sockets(task);
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
     created.map_err(io_context("creating", &dir))?;
-    let path = path(node, task);
+    let path = socket_path(node, task);
     let owner = nix::unistd::Uid::effective().as_raw();
     let listener = unix::listen_for_uid(&path, owner).map_err(io_context("listening at", &path))?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))
@@ -66,8 +66,8 @@ pub fn listen(
 
 /// Mounts the socket from [`listen`] into the container of process `pid`, replacing an earlier worker's socket.
 /// Blocking.
-pub fn replace(node: &Node, task: TaskId, pid: u32, target: &Path) -> io::Result<()> {
-    let new = path(node, task);
+pub fn remount_socket(node: &Node, task: TaskId, pid: u32, target: &Path) -> io::Result<()> {
+    let new = socket_path(node, task);
     let paths = fs::read_dir(node.data.docker_sockets(task))?.map(|entry| Ok(entry?.path()));
     let mut stale = paths.collect::<io::Result<Vec<_>>>()?;
     stale.retain(|path| *path != new);
@@ -76,7 +76,7 @@ pub fn replace(node: &Node, task: TaskId, pid: u32, target: &Path) -> io::Result
 }
 
 /// Removes a task's sockets after its container has exited. Blocking.
-pub fn discard(data: &DataDir, task: TaskId) {
+pub fn remove_sockets(data: &DataDir, task: TaskId) {
     match fs::remove_dir_all(data.docker_sockets(task)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             tracing::warn!(%error, "failed to remove a task's Docker socket");

@@ -66,7 +66,9 @@ pub struct EndpointsReceiver {
 struct ServiceState {
     name: String,
     ports: Vec<PortSpec>,
-    newer_ports: Vec<PortSpec>,
+    /// UDP ports, and ports that set a client address mode. They are separate because older workers would open them
+    /// incorrectly.
+    extended_ports: Vec<PortSpec>,
     route_ports: Vec<u32>,
     /// Backends by task ID.
     backends: BTreeMap<String, pb::Backend>,
@@ -103,7 +105,7 @@ impl EndpointsReceiver {
                 state.backends.clear();
             }
             (state.name, state.ports) = (service.service_name, service.ports);
-            (state.newer_ports, state.route_ports) = (service.newer_ports, service.route_ports);
+            (state.extended_ports, state.route_ports) = (service.newer_ports, service.route_ports);
             let by_task =
                 service.backends.into_iter().map(|backend| (backend.task_id.clone(), backend));
             state.backends.extend(by_task);
@@ -134,11 +136,11 @@ impl EndpointsReceiver {
             for port in &service.ports {
                 ports.push(to_published_port(id, service, port)?);
             }
-            for port in &service.newer_ports {
+            for port in &service.extended_ports {
                 newer_ports.push(to_published_port(id, service, port)?);
             }
             for port in &service.route_ports {
-                let backends = service.backends_at(service.to_port(*port)?)?;
+                let backends = service.backends_for_port(service.to_port(*port)?)?;
                 routed.push(RoutedPort { service_id: id.clone(), backends });
             }
         }
@@ -158,7 +160,7 @@ impl ServiceState {
         u16::try_from(value).map_err(|_| self.malformed(format!("{value} is not a port")))
     }
 
-    fn backends_at(&self, target_port: u16) -> Result<Vec<Backend>, EndpointsError> {
+    fn backends_for_port(&self, target_port: u16) -> Result<Vec<Backend>, EndpointsError> {
         let decode = |backend: &pb::Backend| {
             let ip = backend.address.parse::<IpAddr>();
             let ip =
@@ -181,11 +183,11 @@ fn to_published_port(
 ) -> Result<PublishedPort, EndpointsError> {
     let decoded = cluster_wire::spec::port_from_pb("port", port);
     let port = decoded.map_err(|error| service.malformed(error.to_string()))?;
-    let backends = service.backends_at(port.target)?;
+    let backends = service.backends_for_port(port.target)?;
     Ok(PublishedPort {
         published: port.published,
         protocol: mesh_protocol(port.protocol),
-        source: mesh_source(port.source),
+        source: client_address_mode(port.source),
         service_id: id.to_owned(),
         service_name: service.name.clone(),
         backends,
@@ -199,7 +201,7 @@ pub fn mesh_protocol(protocol: spec::TransportProtocol) -> PortProtocol {
     }
 }
 
-pub fn mesh_source(source: spec::SourceMode) -> ClientAddressMode {
+pub fn client_address_mode(source: spec::SourceMode) -> ClientAddressMode {
     match source {
         spec::SourceMode::Visitor => ClientAddressMode::Visitor,
         spec::SourceMode::Node => ClientAddressMode::Node,
@@ -298,8 +300,9 @@ impl EndpointReconciler {
         }
     }
 
-    /// Updates ingress and the load balancers. The one that releases port 80 or 443 must go first. In addition, ingress
-    /// must not pick a task that the load balancers do not know yet.
+    /// Updates ingress and the load balancers, and returns the applied version. Ports 80 and 443 can move between the
+    /// two, so the component that releases them goes first: ingress if there are no routes, otherwise the load
+    /// balancers. That order also keeps ingress from picking a task that the load balancers do not know yet.
     async fn apply(&self, balancers: &dyn LoadBalancers, table: &EndpointTable) -> u64 {
         let ingress = self.ingress.apply(table.endpoints.clone(), table.routes.clone());
         let ports = balancers.apply(table.endpoints.clone());

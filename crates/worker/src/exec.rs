@@ -50,17 +50,18 @@ impl ExecPool {
 pub struct ExecHandler {
     node: Arc<Node>,
     tls: TlsClient,
-    address: String,
+    manager_address: String,
     pool: Arc<ExecPool>,
 }
 
 impl ExecHandler {
     pub fn new(node: &Arc<Node>, tls: TlsClient, address: &str, pool: &Arc<ExecPool>) -> Self {
-        Self { node: node.clone(), tls, address: address.to_owned(), pool: pool.clone() }
+        Self { node: node.clone(), tls, manager_address: address.to_owned(), pool: pool.clone() }
     }
 
     pub fn spawn_exec(&self, offer: pb::ExecOffer) {
-        let (node, tls, address) = (self.node.clone(), self.tls.clone(), self.address.clone());
+        let (node, tls, address) =
+            (self.node.clone(), self.tls.clone(), self.manager_address.clone());
         let permits = self.pool.permits.clone();
         self.pool.scope.spawn("exec", OnError::Log, async move {
             let task_id = offer.task_id.clone();
@@ -80,7 +81,7 @@ struct UserSender(mpsc::Sender<pb::ServeExecRequest>);
 #[derive(Debug, thiserror::Error)]
 enum ExecError {
     #[error("the offer names no task")]
-    NoTask,
+    InvalidTaskId,
     #[error("{}", error_chain(.0))]
     Connect(#[from] cluster_identity::ConnectError),
     #[error("{}", .0.message())]
@@ -108,7 +109,7 @@ async fn serve(
     address: &str,
     offer: pb::ExecOffer,
 ) -> Result<(), ExecError> {
-    let task: TaskId = offer.task_id.parse().map_err(|_| ExecError::NoTask)?;
+    let task: TaskId = offer.task_id.parse().map_err(|_| ExecError::InvalidTaskId)?;
     let channel = connect(address, tls, &ChannelOptions::default()).await?;
     let (sender, receiver) = mpsc::channel(SEND_QUEUE_CAPACITY);
     // The channel is still empty, so there is capacity for this message.
@@ -121,6 +122,7 @@ async fn serve(
     };
     let user = UserSender(sender);
     let ended = match permits.try_acquire() {
+        // Besides commands, the stream serves three diagnostics: a DNS name check, a port check and a process list.
         Ok(_permit) => match &start.try_name {
             Some(query) => name_check::run(node, task, query, &user).await?,
             None if start.list_processes && !start.check_ports.is_empty() => {

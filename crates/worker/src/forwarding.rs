@@ -50,7 +50,7 @@ pub struct LogForwarder {
     node_name: String,
     /// The configuration of all log targets, or `None` until a manager has sent it.
     configs: watch::Sender<Option<pb::LogOrders>>,
-    assigned: watch::Sender<AssignedTasks>,
+    assigned_tasks: watch::Sender<AssignedTasks>,
     pub report: watch::Sender<pb::LogReport>,
 }
 
@@ -66,7 +66,7 @@ impl LogForwarder {
             data: data.clone(),
             node_name: node_name.to_owned(),
             configs: watch::Sender::default(),
-            assigned: watch::Sender::default(),
+            assigned_tasks: watch::Sender::default(),
             report: watch::Sender::default(),
         }
     }
@@ -79,7 +79,7 @@ impl LogForwarder {
     }
 
     pub fn set_assignments(&self, table: &AssignmentTable) {
-        self.assigned.send_replace(table.tasks.clone());
+        self.assigned_tasks.send_replace(table.tasks.clone());
     }
 
     /// Retains a task's log for targets that may not have received all of it. Call this before removing the container.
@@ -123,11 +123,12 @@ impl LogForwarder {
         let mut previous = std::mem::take(running);
         let ids: Vec<u64> = configs.iter().map(|config| config.id).collect();
         for config in configs {
-            // Include the creation time, because IDs are reused after a recovery from a snapshot.
-            let name = format!("{}-{}", config.id, config.created_at_ms);
-            let sender = previous.remove(&name).unwrap_or_else(|| {
+            // The directory name includes the target's creation time, because target IDs are reused after the cluster
+            // is recovered from a snapshot.
+            let dir_name = format!("{}-{}", config.id, config.created_at_ms);
+            let sender = previous.remove(&dir_name).unwrap_or_else(|| {
                 let (config, receiver) = watch::channel(config.clone());
-                let dir = self.data.log_targets().join(&name);
+                let dir = self.data.log_targets_dir().join(&dir_name);
                 let (sender, stop) =
                     (TargetSender::new(self, dir, own_address), stop.child_token());
                 let task = tokio::spawn(sender.run(receiver, stop.clone()));
@@ -136,7 +137,7 @@ impl LogForwarder {
             if *sender.config.borrow() != config {
                 sender.config.send_replace(config);
             }
-            running.insert(name, sender);
+            running.insert(dir_name, sender);
         }
         for sender in previous.into_values() {
             sender.shut_down().await;
@@ -145,7 +146,7 @@ impl LogForwarder {
             report.targets.extract_if(.., |target| !ids.contains(&target.id)).count() > 0
         });
         let (root, active): (_, Vec<_>) =
-            (self.data.log_targets(), running.keys().cloned().collect());
+            (self.data.log_targets_dir(), running.keys().cloned().collect());
         let _ = run_blocking(move || {
             let dirs = std::fs::read_dir(root).into_iter().flatten().flatten();
             for stale in dirs.filter(|dir| active.iter().all(|name| dir.file_name() != **name)) {

@@ -83,9 +83,9 @@ fn assignments_match_golden_file() {
         desired,
         withdrawn_version: 40,
         target_ports: vec![80, 8080],
-        generic: vec![("gpu".into(), vec!["a".into()])],
+        generic_resources: vec![("gpu".into(), vec!["a".into()])],
         stop_after_ms: 30_000,
-        gate: None,
+        rollout_gate: None,
         addresses: Vec::new(),
         volumes: Vec::new(),
         spec: spec.clone(),
@@ -103,10 +103,10 @@ fn member_state_matches_golden_file() {
     let (_root, dir) = temp_data_dir();
     let member = MemberRecord {
         name: "worker-1".into(),
-        boot: 3,
+        start_count: 3,
         managers: vec!["10.0.0.1:7100".into(), "10.0.0.2:7100".into()],
     };
-    assert_golden("member.json", &dir.member(), || member.store(&dir).unwrap());
+    assert_golden("member.json", &dir.member_file(), || member.store(&dir).unwrap());
     assert_eq!(MemberRecord::load(&dir).unwrap(), Some(member));
 }
 
@@ -114,19 +114,22 @@ fn member_state_matches_golden_file() {
 fn wireguard_key_matches_golden_file() {
     let (_root, dir) = temp_data_dir();
     let key: PrivateKey = "48".repeat(32).parse().unwrap();
-    assert_golden("wireguard.json", &dir.wireguard(), || wireguard_key::store(&dir, &key).unwrap());
+    assert_golden("wireguard.json", &dir.wireguard_key_file(), || {
+        wireguard_key::store(&dir, &key).unwrap()
+    });
     assert_eq!(wireguard_key::load_or_generate(&dir).unwrap(), key);
 }
 
 #[test]
 fn task_record_matches_golden_file() {
     let (_root, dir) = temp_data_dir();
-    let task_dir = dir.task(TaskId(1));
+    let task_dir = dir.task_dir(TaskId(1));
     let ended = StatusReport {
         exit_code: Some(1),
         error: Some("it broke".into()),
         ..StatusReport::new(TaskId(1), ObservedState::Failed, 1_800_000_000_000)
     };
+    // `doom` is the reason why the worker itself stops the task.
     let record = TaskRecord {
         created: true,
         ready: Some(false),
@@ -160,8 +163,10 @@ fn metrics_access_matches_golden_file() {
         |digit: &str, remaining_ms| pb::AcceptedToken { sha256: digit.repeat(64), remaining_ms };
     let tokens = vec![token("a", None), token("b", Some(1000))];
     let message = pb::Scraping { tokens, cross_certificates: "PEM\n".into() };
-    let (access, path) =
-        (cluster_scrape::MetricsAccess::from_pb(message, 1_800_000_000_000), dir.scraping());
+    let (access, path) = (
+        cluster_scrape::MetricsAccess::from_pb(message, 1_800_000_000_000),
+        dir.metrics_tokens_file(),
+    );
     assert_golden("scraping.json", &path, || {
         crate::scraping::store(&path, access.clone()).unwrap()
     });
@@ -220,7 +225,7 @@ fn routes_match_golden_file() {
         rules: Some(pb::IngressRules { proxy_protocol: true, ..Default::default() }),
         ..Default::default()
     });
-    let path = dir.routes();
+    let path = dir.routes_file();
     assert_eq!(ingress::store::load(&path), None);
     assert_golden("ingress.json", &path, || ingress::store::save(&path, &routes).unwrap());
     assert_eq!(ingress::store::load(&path), Some(routes));
@@ -235,10 +240,10 @@ fn routes_match_golden_file() {
 #[test]
 fn newer_file_version_is_rejected_with_a_hint() {
     let (_root, dir) = temp_data_dir();
-    fs::write(dir.member(), br#"{"version": 3, "name": {"first": "a"}}"#).unwrap();
+    fs::write(dir.member_file(), br#"{"version": 3, "name": {"first": "a"}}"#).unwrap();
     let error = MemberRecord::load(&dir).unwrap_err();
     assert!(matches!(error, member::MemberFileError::UnknownVersion { found: 3, .. }), "{error}");
-    assert_version_error(&error.to_string(), &dir.member(), 2);
+    assert_version_error(&error.to_string(), &dir.member_file(), 2);
 
     let body = br#"{"version": 2, "stamp": 5}"#;
     let mut bytes = format!("{:08x}\n", crc32fast::hash(body)).into_bytes();

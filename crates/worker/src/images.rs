@@ -85,7 +85,7 @@ pub async fn pre_pull(images: &dyn ImageProvider, image: &str) -> Result<(), Pul
 }
 
 /// Returns a short reason for a failed pull, for readers who already know the image and the registry.
-pub fn short_reason(error: &cluster_image::ImageError) -> String {
+pub fn short_pull_error(error: &cluster_image::ImageError) -> String {
     match error {
         cluster_image::ImageError::RegistryUnreachable { reason, .. } => {
             // Strip the errno, which does not help users.
@@ -103,7 +103,7 @@ pub fn loaded_digest(images: &dyn ImageProvider, container: &ContainerSpec) -> O
 }
 
 /// Classifies a failed pull. `local_digest` identifies the image that was loaded on this node under the same name.
-pub fn pull_failure(
+pub fn classify_pull_failure(
     container: &ContainerSpec,
     local_digest: Option<&String>,
     error: &cluster_image::ImageError,
@@ -116,9 +116,11 @@ pub fn pull_failure(
     }
 }
 
-/// Explains why a task's image could not be pulled. The cause comes first, because lists truncate the message, and the
-/// image has the name that the user gave. The managers may have pinned the digest of an archive that was loaded on
-/// another node, and that no registry has. `local_digest` is the digest that the name has on this node.
+/// Returns the message for the user about a failed pull. The message starts with the cause, because task lists truncate
+/// it, and names the image as the user did.
+///
+/// The managers may have pinned the digest of an archive that was loaded on another node, and that no registry has.
+/// `local_digest` is the digest of the image that was loaded on this node under the same name.
 pub fn explain_pull_failure(
     container: &ContainerSpec,
     local_digest: Option<String>,
@@ -146,7 +148,7 @@ pub fn explain_pull_failure(
             format!("{message} and the login with `clusterctl registry login`{detail}")
         }
         error => {
-            let reason = short_reason(error);
+            let reason = short_pull_error(error);
             match reason.contains(image) {
                 true => reason,
                 false if is_pinned => {
@@ -198,7 +200,7 @@ mod tests {
             registry: "r.example".into(),
             reason: "connecting to `r.example`: Connection refused (os error 111)".into(),
         };
-        assert_eq!(short_reason(&error), "connecting to `r.example`: Connection refused");
+        assert_eq!(short_pull_error(&error), "connecting to `r.example`: Connection refused");
     }
 
     #[test]

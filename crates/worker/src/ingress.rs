@@ -79,13 +79,13 @@ struct DesiredIngress {
 pub struct IngressHandle {
     desired: watch::Sender<DesiredIngress>,
     /// The latest generation that the supervisor has processed, whether or not it could be served.
-    observed: watch::Sender<u64>,
+    observed_generation: watch::Sender<u64>,
     /// The reason why routes are not served. Empty if they are served, or if there are none.
     pub error: watch::Sender<String>,
     /// Number of in-flight requests, by service.
-    pub load: watch::Sender<BTreeMap<String, u32>>,
+    pub in_flight_requests: watch::Sender<BTreeMap<String, u32>>,
     /// The channel to the manager of the open session, for deploy hooks.
-    pub manager: watch::Sender<Option<Channel>>,
+    pub manager_channel: watch::Sender<Option<Channel>>,
 }
 
 impl IngressHandle {
@@ -93,19 +93,19 @@ impl IngressHandle {
     pub fn start(self: &Arc<Self>, options: IngressOptions, node: &Arc<Node>, scope: &Scope) {
         let supervisor = supervisor::IngressSupervisor::new(self.clone(), options, node.clone());
         scope.spawn("ingress", OnError::Shutdown, supervisor.run());
-        let persist = store::persist_changes(self.desired.subscribe(), node.data.routes());
+        let persist = store::persist_changes(self.desired.subscribe(), node.data.routes_file());
         scope.spawn("routes", OnError::Shutdown, persist);
     }
 
-    /// Sets the desired endpoints and routes. Returns when the process serves them, has released its ports because
-    /// there are no routes, or is known to have failed, and at the latest after `APPLY_TIMEOUT`.
+    /// Sets the desired endpoints and routes, and waits for at most `APPLY_TIMEOUT`. The wait ends when the process
+    /// serves them, when it has released its ports because there are no routes, or when it is known to have failed.
     pub async fn apply(&self, endpoints: Arc<Endpoints>, routes: Option<Arc<IngressRoutes>>) {
         if self.desired.is_closed() {
             return;
         }
         let generation = self.desired.borrow().generation + 1;
         self.desired.send_replace(DesiredIngress { generation, endpoints, routes });
-        let mut observed = self.observed.subscribe();
+        let mut observed = self.observed_generation.subscribe();
         let reached = observed.wait_for(|observed| *observed >= generation);
         if tokio::time::timeout(APPLY_TIMEOUT, reached).await.is_err() {
             tracing::info!("ingress is slow to apply an update; not waiting for it");
@@ -115,7 +115,7 @@ impl IngressHandle {
 
 /// Returns the path of the socket on which the traffic process accepts connections from ingress.
 pub fn tasks_socket(data: &DataDir) -> PathBuf {
-    data.ingress().join(TASKS_SOCKET)
+    data.ingress_dir().join(TASKS_SOCKET)
 }
 
 /// Stops the ingress processes that an exited worker left running, which closes their connections. Returns their
@@ -128,8 +128,9 @@ pub async fn stop(run_dir: &Path) -> usize {
 pub async fn stop_and_clean_up(run_dir: &Path, cgroup_parent: &Path) {
     stop(run_dir).await;
     let parent = cgroup_parent.to_owned();
-    let cleared =
-        cluster_daemon::run_blocking(move || IngressCgroup::from_parent(&parent)?.clear());
+    let cleared = cluster_daemon::run_blocking(move || {
+        IngressCgroup::from_parent(&parent)?.kill_and_remove()
+    });
     if let Ok(Err(error)) = cleared.await {
         tracing::warn!(%error, "failed to clean up the ingress cgroup");
     }
@@ -137,7 +138,7 @@ pub async fn stop_and_clean_up(run_dir: &Path, cgroup_parent: &Path) {
 
 /// Removes the stored routes, their keys and the access log, for a node that no longer serves routes.
 pub fn remove_files(data: &DataDir) {
-    store::remove(&data.routes());
+    store::remove(&data.routes_file());
     // `remove_dir_all` does not follow symlinks. Errors are ignored, because the directory usually does not exist.
-    let _ = std::fs::remove_dir_all(data.ingress().join(LOG_DIR));
+    let _ = std::fs::remove_dir_all(data.ingress_dir().join(LOG_DIR));
 }

@@ -52,9 +52,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Log state that is shared across sessions.
 pub struct LogService {
     /// Selects the local tasks whose last lines are replicated, and the keeper that receives them.
-    pub sender_config: LastLinesConfig,
+    pub last_lines_config: LastLinesConfig,
     /// The last lines that this node stores for other nodes.
-    pub store: LastLinesStore,
+    pub last_lines: LastLinesStore,
     /// Limits the number of concurrent search steps.
     search_permits: Arc<Semaphore>,
 }
@@ -63,8 +63,8 @@ impl Default for LogService {
     fn default() -> Self {
         let search_permits = Arc::new(Semaphore::new(search::MAX_CONCURRENT_STEPS));
         Self {
-            sender_config: LastLinesConfig::default(),
-            store: LastLinesStore::default(),
+            last_lines_config: LastLinesConfig::default(),
+            last_lines: LastLinesStore::default(),
             search_permits,
         }
     }
@@ -74,7 +74,10 @@ impl LogService {
     /// Replicates this node's last lines and expires the lines stored for other nodes. Never returns.
     pub async fn run(self: Arc<Self>, node: Arc<Node>, dialer: Arc<dyn PeerDialer>) {
         let log_files = |task| node.drivers.runtime.log_files(&container_id(task));
-        tokio::join!(sender::run(&self.sender_config, &*dialer, log_files), self.store.expire());
+        tokio::join!(
+            sender::run(&self.last_lines_config, &*dialer, log_files),
+            self.last_lines.run_expiry()
+        );
     }
 }
 
@@ -83,7 +86,7 @@ pub struct LogRequests {
     node: Arc<Node>,
     logs: Arc<LogService>,
     tls: TlsClient,
-    address: String,
+    manager_address: String,
     scope: Scope,
     running: HashMap<String, CancellationToken>,
 }
@@ -97,7 +100,7 @@ impl LogRequests {
         scope: Scope,
     ) -> Self {
         let (node, logs, address) = (node.clone(), logs.clone(), address.to_owned());
-        Self { node, logs, tls, address, scope, running: HashMap::new() }
+        Self { node, logs, tls, manager_address: address, scope, running: HashMap::new() }
     }
 
     pub fn handle(&mut self, request: pb::LogRequest) {
@@ -117,7 +120,8 @@ impl LogRequests {
         }
         let token = CancellationToken::new();
         self.running.insert(request.request_id.clone(), token.clone());
-        let (node, tls, address) = (self.node.clone(), self.tls.clone(), self.address.clone());
+        let (node, tls, address) =
+            (self.node.clone(), self.tls.clone(), self.manager_address.clone());
         let logs = self.logs.clone();
         self.scope.spawn("logs", OnError::Log, async move {
             let request_id = request.request_id.clone();
@@ -180,6 +184,7 @@ async fn publish(
         if !response.send(Vec::new(), String::new()).await {
             return;
         }
+        // `kept` lists other nodes' tasks whose last lines this node stores.
         if request.search.is_some() || !request.kept.is_empty() {
             return search::run(&node, logs, request, &response).await;
         }

@@ -40,6 +40,7 @@ pub struct ClusterNetwork {
 pub struct NetworkNode {
     pub address: IpAddr,
     pub mtu: u32,
+    /// The address blocks that are allocated to the node.
     pub blocks: Vec<String>,
     /// The node's WireGuard public key; empty if the node does not take part in encrypted networks.
     pub public_key: String,
@@ -104,8 +105,9 @@ impl NetworkTable {
         }
         for node in update.nodes {
             let pb::NetworkNode { node_id, address, mtu, blocks, public_key } = node;
-            let member = NetworkNode { address: parse_address(&address)?, mtu, blocks, public_key };
-            self.nodes.insert(node_id, member);
+            let decoded =
+                NetworkNode { address: parse_address(&address)?, mtu, blocks, public_key };
+            self.nodes.insert(node_id, decoded);
         }
         for id in &update.nodes_gone {
             self.nodes.remove(id);
@@ -114,6 +116,7 @@ impl NetworkTable {
             let previous = self.services.remove(&service.service_id).filter(|_| service.delta);
             let mut tasks = previous.map(|previous| previous.tasks).unwrap_or_default();
             for task in service.tasks {
+                // `waits` is set for a task that does not accept connections.
                 let (slot, created_at_ms, is_ready) = (task.slot, task.created_at_ms, !task.waits);
                 let addresses = addresses_from_pb(task.addresses)?.into_iter().collect();
                 let is_hidden = task.hidden;

@@ -36,7 +36,7 @@ pub struct Node {
     pub id: String,
     pub name: String,
     /// Number of worker starts with this data directory.
-    pub boot: u64,
+    pub boot_count: u64,
     pub data: DataDir,
     /// Host directories that may be bind-mounted. An empty list allows all directories.
     pub allowed_binds: Vec<PathBuf>,
@@ -49,7 +49,8 @@ pub struct Node {
     pub advertised: AdvertisedState,
 }
 
-/// The mutable fields of the node description. Managers receive them only in a hello, so a change restarts the session.
+/// The mutable fields of the node description. Managers receive them only in the hello, the first message of a session,
+/// so a change restarts the session.
 pub struct AdvertisedState {
     /// The address at which other nodes reach this node.
     pub address: watch::Sender<String>,

@@ -116,7 +116,7 @@ async fn drive(
             machine.record_result(kind, now(), result);
         }
         updates.send_if_modified(|last| {
-            let next = (machine.status(), machine.reason());
+            let next = (machine.status(), machine.starting_reason());
             let changed = *last != next;
             *last = next;
             changed

@@ -42,7 +42,7 @@ pub struct ReportOutbox {
 
 #[derive(Debug, Default)]
 struct OutboxState {
-    entries: BTreeMap<TaskId, PendingReport>,
+    pending: BTreeMap<TaskId, PendingReport>,
     /// The latest committed report of each task.
     committed: BTreeMap<TaskId, StatusReport>,
     generation: u64,
@@ -66,7 +66,7 @@ impl ReportOutbox {
         if urgency == ReportUrgency::Transient {
             due += TRANSIENT_DELAY;
         }
-        if let Some(pending) = state.entries.get(&report.task) {
+        if let Some(pending) = state.pending.get(&report.task) {
             let same = pending.report.state == report.state;
             if !same && !pending.report.state.can_advance_to(report.state) {
                 return;
@@ -77,7 +77,7 @@ impl ReportOutbox {
         }
         state.generation += 1;
         let generation = state.generation;
-        state.entries.insert(report.task, PendingReport { report, generation, due, sent: false });
+        state.pending.insert(report.task, PendingReport { report, generation, due, sent: false });
         drop(state);
         self.changed.notify_one();
     }
@@ -95,7 +95,7 @@ impl ReportOutbox {
             state.generation += 1;
             let entry = PendingReport { report, generation: state.generation, due, sent: false };
             // A pending report is newer, so it takes precedence.
-            state.entries.entry(task).or_insert(entry);
+            state.pending.entry(task).or_insert(entry);
         }
         drop(state);
         self.changed.notify_one();
@@ -103,12 +103,12 @@ impl ReportOutbox {
 
     /// Returns whether no report is waiting to be sent or acknowledged.
     pub fn is_empty(&self) -> bool {
-        lock(&self.state).entries.is_empty()
+        lock(&self.state).pending.is_empty()
     }
 
     fn take_due(&self, now: Instant) -> Vec<(StatusReport, u64)> {
         let mut state = lock(&self.state);
-        let due = state.entries.values_mut().filter(|entry| !entry.sent && entry.due <= now);
+        let due = state.pending.values_mut().filter(|entry| !entry.sent && entry.due <= now);
         let mut batch = Vec::new();
         for entry in due.take(MAX_BATCH_SIZE) {
             entry.sent = true;
@@ -118,7 +118,7 @@ impl ReportOutbox {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        lock(&self.state).entries.values().filter(|entry| !entry.sent).map(|entry| entry.due).min()
+        lock(&self.state).pending.values().filter(|entry| !entry.sent).map(|entry| entry.due).min()
     }
 }
 
@@ -127,13 +127,14 @@ impl ReportOutbox {
 pub struct ReportSender<'a> {
     outbox: &'a ReportOutbox,
     sequence: u64,
+    /// The unacknowledged messages: each sequence number, with the task and generation of the reports in the message.
     in_flight: VecDeque<(u64, Vec<(TaskId, u64)>)>,
 }
 
 impl<'a> ReportSender<'a> {
     /// Creates the sender for a new session, and marks all unacknowledged reports to be sent again.
     pub fn new(outbox: &'a ReportOutbox) -> Self {
-        for entry in lock(&outbox.state).entries.values_mut() {
+        for entry in lock(&outbox.state).pending.values_mut() {
             entry.sent = false;
         }
         Self { outbox, sequence: 0, in_flight: VecDeque::new() }
@@ -167,8 +168,8 @@ impl<'a> ReportSender<'a> {
             let Some((_, tasks)) = self.in_flight.pop_front() else { break };
             for (task, generation) in tasks {
                 let is_current = |entry: &PendingReport| entry.generation == generation;
-                if state.entries.get(&task).is_some_and(is_current)
-                    && let Some(entry) = state.entries.remove(&task)
+                if state.pending.get(&task).is_some_and(is_current)
+                    && let Some(entry) = state.pending.remove(&task)
                 {
                     state.committed.insert(task, entry.report);
                 }
@@ -181,9 +182,10 @@ impl<'a> ReportSender<'a> {
         self.sequence += 1;
         let ids = batch.iter().map(|(report, generation)| (report.task, *generation)).collect();
         self.in_flight.push_back((self.sequence, ids));
+        // Fault injection: tests enable this deliberate bug (a mutant) to verify that they detect a lost report.
         if is(Mutant::ForgottenReport) {
             for (report, _) in &batch {
-                lock(&self.outbox.state).entries.remove(&report.task);
+                lock(&self.outbox.state).pending.remove(&report.task);
             }
         }
         pb::Report {

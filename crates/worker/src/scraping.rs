@@ -23,7 +23,7 @@ pub struct MetricsEndpoint {
     /// The port that the worker reports in its hello. `None` selects the default port, and 0 disables metrics.
     pub configured_port: Option<u16>,
     /// The latest access configuration, or `None` until a manager has sent one.
-    received: watch::Sender<Option<MetricsAccess>>,
+    latest_access: watch::Sender<Option<MetricsAccess>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -35,11 +35,11 @@ struct AccessFile {
 
 impl MetricsEndpoint {
     pub fn new(configured_port: Option<u16>) -> Self {
-        Self { configured_port, received: watch::Sender::default() }
+        Self { configured_port, latest_access: watch::Sender::default() }
     }
 
     pub fn update_access(&self, message: pb::Scraping) {
-        self.received.send_replace(Some(MetricsAccess::from_pb(message, unix_time_ms())));
+        self.latest_access.send_replace(Some(MetricsAccess::from_pb(message, unix_time_ms())));
     }
 
     /// Serves metrics at `address` for as long as the worker runs.
@@ -68,7 +68,7 @@ impl MetricsEndpoint {
             }
             Err(_) => return,
         }
-        let mut received = self.received.subscribe();
+        let mut received = self.latest_access.subscribe();
         received.mark_changed();
         while received.changed().await.is_ok() {
             let Some(update) = received.borrow_and_update().clone() else { continue };
@@ -78,8 +78,8 @@ impl MetricsEndpoint {
             let file = path.to_owned();
             if let Ok(Err(error)) = run_blocking(move || store(&file, update)).await {
                 tracing::warn!(error = format!("{error:#}"), "failed to save the metrics tokens");
-                // Remove the stale file, or a revoked token would work again after a restart. Removal needs no free
-                // space.
+                // Remove the stale file, or a revoked token would work again after a restart. Unlike the write, the
+                // removal also succeeds on a full disk.
                 if let Err(error) = tokio::fs::remove_file(path).await
                     && error.kind() != std::io::ErrorKind::NotFound
                 {
@@ -93,7 +93,7 @@ impl MetricsEndpoint {
 /// Loads the access configuration. If the file is missing, all access is denied.
 pub(crate) fn load(path: &Path) -> anyhow::Result<MetricsAccess> {
     let Some(bytes) = atomic_file::read(path)? else { return Ok(MetricsAccess::default()) };
-    let found = atomic_file::version(&bytes)?;
+    let found = atomic_file::parse_version(&bytes)?;
     ensure!(found == VERSION, "the file has version {found}, and this binary supports {VERSION}");
     Ok(serde_json::from_slice::<AccessFile>(&bytes)?.access)
 }

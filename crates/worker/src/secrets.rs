@@ -26,7 +26,8 @@ pub struct SecretStore {
 
 struct SecretEntry {
     content: FileContent,
-    /// False until an assignment references the file. Content arrives before its assignment.
+    /// False until an assignment references the file. Content arrives before its assignment, so an entry that was never
+    /// referenced must not be dropped.
     was_referenced: bool,
     is_secret: bool,
 }
@@ -59,8 +60,8 @@ impl SecretStore {
             table.tasks.values().filter(|assignment| assignment.desired < DesiredState::Shutdown);
         let referenced = live.flat_map(|assignment| {
             let file_uses = assignment.spec.container.options.files.iter();
-            file_uses.flat_map(|file_use| {
-                lookup_keys(assignment.task, file_use).map(|key| (key, file_use.kind))
+            file_uses.flat_map(|file_ref| {
+                lookup_keys(assignment.task, file_ref).map(|key| (key, file_ref.kind))
             })
         });
         let referenced: HashMap<FileKey, FileKind> = referenced.collect();
@@ -87,9 +88,9 @@ impl SecretStore {
         text
     }
 
-    fn get(&self, task: TaskId, file_use: &FileReference) -> Option<FileContent> {
+    fn get(&self, task: TaskId, file_ref: &FileReference) -> Option<FileContent> {
         let files = lock(&self.files);
-        lookup_keys(task, file_use)
+        lookup_keys(task, file_ref)
             .iter()
             .find_map(|key| files.get(key).map(|entry| entry.content.clone()))
     }
@@ -97,16 +98,16 @@ impl SecretStore {
     fn content(
         &self,
         task: TaskId,
-        file_use: &FileReference,
+        file_ref: &FileReference,
     ) -> Result<FileContent, MissingFileError> {
         let missing =
-            || MissingFileError { kind: file_use.kind.name(), name: file_use.name.clone() };
-        self.get(task, file_use).ok_or_else(missing)
+            || MissingFileError { kind: file_ref.kind.name(), name: file_ref.name.clone() };
+        self.get(task, file_ref).ok_or_else(missing)
     }
 }
 
-fn lookup_keys(task: TaskId, file_use: &FileReference) -> [FileKey; 2] {
-    let (file, version) = file_use.key();
+fn lookup_keys(task: TaskId, file_ref: &FileReference) -> [FileKey; 2] {
+    let (file, version) = file_ref.content_key();
     [(file, version, task.to_string()), (file, version, String::new())]
 }
 
@@ -122,7 +123,7 @@ mod tests {
 
     #[test]
     fn secret_is_retained_until_its_task_stops() {
-        let file_use = FileReference {
+        let file_ref = FileReference {
             kind: FileKind::Secret,
             name: "password".into(),
             version: 1,
@@ -136,7 +137,7 @@ mod tests {
             writable: false,
         };
         let mut spec = TaskSpec::default();
-        spec.container.options.files = vec![file_use.clone()];
+        spec.container.options.files = vec![file_ref.clone()];
         let task = TaskId(7);
         let table = |desired| {
             let assignment = Assignment {
@@ -149,9 +150,9 @@ mod tests {
                 desired,
                 withdrawn_version: 0,
                 target_ports: Vec::new(),
-                generic: Vec::new(),
+                generic_resources: Vec::new(),
                 stop_after_ms: 0,
-                gate: None,
+                rollout_gate: None,
                 addresses: Vec::new(),
                 volumes: Vec::new(),
                 spec: Arc::new(spec.clone()),
@@ -164,7 +165,7 @@ mod tests {
         let secrets = SecretStore::default();
         let (file, version, content) = (9, 1, b"secret".to_vec());
         secrets.insert(TaskFile { file, version, content, task_id: String::new() });
-        let is_stored = || secrets.get(task, &file_use).is_some();
+        let is_stored = || secrets.get(task, &file_ref).is_some();
         secrets.retain_assigned(&AssignmentTable::default());
         assert!(is_stored(), "the secret must outlive a table that predates its assignment");
         secrets.retain_assigned(&table(DesiredState::Running));

@@ -50,7 +50,7 @@ pub struct StatsCollector(Arc<StatsCollectorInner>);
 struct StatsCollectorInner {
     node: Arc<Node>,
     task_info: TaskInfoMap,
-    node_metrics: bool,
+    export_host_metrics: bool,
     usage: watch::Sender<Arc<ResourceUsage>>,
     watched_until: Mutex<Option<Instant>>,
     watch_started: Notify,
@@ -64,7 +64,7 @@ impl StatsCollector {
         Self(Arc::new(StatsCollectorInner {
             node,
             task_info,
-            node_metrics,
+            export_host_metrics: node_metrics,
             usage: watch::Sender::default(),
             watched_until: Mutex::default(),
             watch_started: Notify::new(),
@@ -80,7 +80,7 @@ impl StatsCollector {
 
     /// Samples every [`WATCH_INTERVAL`] for the given duration, at most one minute. Samples immediately if that
     /// interval has already passed.
-    pub fn watch_for(&self, duration: Duration) {
+    pub fn sample_faster_for(&self, duration: Duration) {
         let mut until = lock(&self.0.watched_until);
         *until = until.max(Some(Instant::now() + duration.min(MAX_WATCH_DURATION)));
         self.0.watch_started.notify_one();
@@ -124,7 +124,7 @@ impl StatsCollector {
         let read =
             move || (HostTotals::read(Path::new("/")), inner.mounts.usage(inner.node.data.root()));
         let (host, space) = run_blocking(read).await.ok()?;
-        Some(StatsSample { at, at_ms, containers, host, data_fs: space })
+        Some(StatsSample { at, at_ms, containers, host, data_dir_usage: space })
     }
 
     /// Returns the counters of all running task containers, sorted by task id.
@@ -169,8 +169,8 @@ impl StatsCollector {
                 containers.as_deref(),
                 &HostTotals::read(root),
             );
-            text.add(PANICS, &[], panics::recorded().len() as f64);
-            if inner.node_metrics {
+            text.add(PANICS, &[], panics::read_own_record().len() as f64);
+            if inner.export_host_metrics {
                 host::write(&mut text, root);
                 inner.mounts.write(&mut text, &inner.node.data);
             }

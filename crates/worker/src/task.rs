@@ -42,7 +42,7 @@ pub use context::SupervisorContext;
 /// The supervisors of all tasks on this node.
 pub struct TaskSupervisors {
     node: Arc<Node>,
-    shared: Arc<SupervisorContext>,
+    context: Arc<SupervisorContext>,
     scope: Scope,
     supervisors: HashMap<TaskId, watch::Sender<DesiredTask>>,
     /// Containers found at startup that the persisted assignments do not reference.
@@ -85,11 +85,17 @@ impl TaskSupervisors {
             .recover(&live, &network_assignments)
             .await
             .map_err(AdoptError::Network)?;
-        node.drivers.balancers.retain_local(&live).await;
-        shared.logs.sender_config.set_tasks(table);
-        let mut tasks =
-            Self { node, shared, scope, supervisors: HashMap::new(), orphans: HashMap::new() };
+        node.drivers.balancers.retain_local_tasks(&live).await;
+        shared.logs.last_lines_config.set_tasks(table);
+        let mut tasks = Self {
+            node,
+            context: shared,
+            scope,
+            supervisors: HashMap::new(),
+            orphans: HashMap::new(),
+        };
         let mut recovered = tasks.collect_recovered(containers, attached).await;
+        // A `Mutant` is a deliberate bug that tests enable to verify that they detect it.
         if is(Mutant::ForgottenContainers) {
             recovered.clear();
         }
@@ -126,7 +132,7 @@ impl TaskSupervisors {
                 continue;
             };
             if !matches!(container.state, ContainerState::Exited(_)) {
-                self.shared
+                self.context
                     .volumes
                     .attachments
                     .adopt(task, container.labels.get(attachments::LABEL));
@@ -139,13 +145,17 @@ impl TaskSupervisors {
                 let slot = container.labels.get(container::SLOT_LABEL);
                 let slot = slot.and_then(|slot| slot.parse().ok()).unwrap_or_default();
                 let owner =
-                    NetworkOwner { service: owner.clone(), slot, attached: attached.clone() };
-                self.shared.shared_networks.register(task, owner);
+                    NetworkOwner { service: owner.clone(), slot, attachment: attached.clone() };
+                self.context.shared_networks.register(task, owner);
             }
-            recovered.insert(task, RecoveredTask { container: Some(container), attached });
+            recovered.insert(
+                task,
+                RecoveredTask { container: Some(container), network_attachment: attached },
+            );
         }
         // A task whose container is gone may have left files behind.
-        let task_dirs = std::fs::read_dir(self.node.data.tasks()).into_iter().flatten().flatten();
+        let task_dirs =
+            std::fs::read_dir(self.node.data.tasks_dir()).into_iter().flatten().flatten();
         for entry in task_dirs {
             if let Some(task) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
                 recovered.entry(task).or_default();
@@ -156,7 +166,7 @@ impl TaskSupervisors {
 
     /// Updates the desired state of every supervisor to match the table.
     pub async fn apply_assignments(&mut self, table: &AssignmentTable) {
-        self.shared.logs.sender_config.set_tasks(table);
+        self.context.logs.last_lines_config.set_tasks(table);
         for assignment in table.tasks.values() {
             self.assign(assignment).await;
         }
@@ -210,13 +220,13 @@ impl TaskSupervisors {
         desired: DesiredTask,
         recovered: RecoveredTask,
     ) {
-        let path = self.node.data.task(task);
+        let path = self.node.data.task_dir(task);
         let record = cluster_daemon::run_blocking(move || TaskRecord::load(&path)).await;
         let record = record.unwrap_or_default();
         let (sender, receiver) = watch::channel(desired);
         let supervisor = TaskSupervisor::new(
             self.node.clone(),
-            self.shared.clone(),
+            self.context.clone(),
             task,
             receiver,
             recovered,

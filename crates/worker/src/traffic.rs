@@ -52,16 +52,16 @@ impl LoadBalancers for TrafficHandle {
         }
     }
 
-    async fn set_local(&self, task: &str, ip: Ipv4Addr, default_port: u16) {
+    async fn register_local_task(&self, task: &str, ip: Ipv4Addr, default_port: u16) {
         let default_port = Some(default_port);
         self.0.apply(TrafficRequest::SetLocal { task: task.to_owned(), ip, default_port }).await;
     }
 
-    async fn remove_local(&self, task: &str) {
+    async fn unregister_local_task(&self, task: &str) {
         self.0.apply(TrafficRequest::RemoveLocal { task: task.to_owned() }).await;
     }
 
-    async fn retain_local(&self, tasks: &HashSet<String>) {
+    async fn retain_local_tasks(&self, tasks: &HashSet<String>) {
         self.0.apply(TrafficRequest::KeepLocal { tasks: tasks.clone() }).await;
     }
 
@@ -94,11 +94,11 @@ impl LoadBalancers for TrafficHandle {
         self.0.apply(TrafficRequest::CloseHost { task: task.to_owned() }).await;
     }
 
-    async fn drained(&self, task: &str) {
+    async fn wait_drained(&self, task: &str) {
         self.0.broadcast(&TrafficRequest::Drained { task: task.to_owned() }).await;
     }
 
-    async fn requests_drained(&self, task: &str) {
+    async fn wait_requests_drained(&self, task: &str) {
         self.0.broadcast(&TrafficRequest::RequestsDrained { task: task.to_owned() }).await;
     }
 
@@ -109,7 +109,7 @@ impl LoadBalancers for TrafficHandle {
 
 #[async_trait]
 impl ContainerDns for TrafficHandle {
-    async fn set_directory(&self, directory: DnsDirectory) {
+    async fn set_records(&self, directory: DnsDirectory) {
         let names = Arc::new(directory);
         let is_unchanged = self.0.with_desired(|desired| desired.names.as_ref() == Some(&names));
         if !is_unchanged {

@@ -41,7 +41,8 @@ pub fn new(node: &Node) -> LocalVolumes {
     })
 }
 
-/// The first btrfs image raises the version of the data directory, so that older workers refuse it.
+/// Returns the store of the volumes' file system images. Creating the first btrfs image raises the format version of
+/// the data directory, so that older workers, which cannot use such images, refuse to start.
 pub fn image_files(data: DataDir) -> ImageFiles {
     ImageFiles::new(data.volumes(), move || {
         member::raise_version_for_btrfs(&data).map_err(io::Error::other)
@@ -55,7 +56,7 @@ impl NodeServices for NodeDrivers {
     }
 
     fn network_namespace(&self, container: &str) -> Option<PathBuf> {
-        self.network.namespace(container)
+        self.network.netns_path(container)
     }
 
     fn network_owner(&self, labels: &BTreeMap<String, String>) -> Option<TaskId> {
@@ -83,7 +84,7 @@ pub(crate) fn snapshot_before_start(volumes: &LocalVolumes, assignment: &Assignm
         ServiceRevision { service: assignment.service.to_string(), revision: assignment.revision };
     let written =
         assignment.volumes.iter().filter(|volume| assignment.spec.writes_volume(&volume.name));
-    snapshots::before_start(volumes, &writer, written);
+    snapshots::snapshot_before_start(volumes, &writer, written);
 }
 
 /// Accepts connections from other workers, which carry volume data or the last log lines of their tasks. Returns only
@@ -110,17 +111,18 @@ pub async fn serve_peers(
         let (replication, logs) = (replication.clone(), logs.clone());
         tokio::spawn(async move {
             let result = match IncomingConnection::read(stream).await {
-                Ok(opened) if opened.request_line == last_lines::PREAMBLE => {
-                    if let IncomingConnection { sender: Some(sender), mut stream, .. } = opened
-                        && let Err(error) = logs.store.receive(&sender, &mut stream).await
+                Ok(connection) if connection.request_line == last_lines::PREAMBLE => {
+                    if let IncomingConnection { sender_node_id: Some(sender), mut stream, .. } =
+                        connection
+                        && let Err(error) = logs.last_lines.receive(&sender, &mut stream).await
                     {
                         tracing::debug!(node_id = sender, %error, "failed to receive last lines");
                     }
                     return;
                 }
                 // The peer closed the connection without sending a request.
-                Ok(opened) if opened.request_line.is_empty() => return,
-                Ok(opened) => replication.serve_incoming(opened).await,
+                Ok(connection) if connection.request_line.is_empty() => return,
+                Ok(connection) => replication.serve_incoming(connection).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = result {

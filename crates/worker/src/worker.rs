@@ -44,7 +44,7 @@ pub struct WorkerConfig {
     pub tls: TlsIdentity,
     pub member: MemberRecord,
     /// Manager addresses from the command line.
-    pub join: Vec<String>,
+    pub join_addresses: Vec<String>,
     pub description: NodeDescription,
     pub allowed_binds: Vec<PathBuf>,
     /// Whether tasks start with the defaults of release 0.2.0 where later releases changed them.
@@ -55,14 +55,14 @@ pub struct WorkerConfig {
     /// The ingress options, or `None` if this node serves no routes.
     pub ingress: Option<ingress::IngressOptions>,
     /// Whether to export host metrics, under the names that node-exporter uses.
-    pub node_metrics: bool,
+    pub export_host_metrics: bool,
 }
 
 /// Handles to a started worker, for the background loops that run alongside the session.
 pub struct WorkerHandle {
     pub node: Arc<Node>,
     pub volumes: Arc<LocalVolumes>,
-    pub forwarding: Arc<LogForwarder>,
+    pub log_forwarder: Arc<LogForwarder>,
     pub logs: Arc<LogService>,
     pub metrics_endpoint: MetricsEndpoint,
     pub session: watch::Receiver<SessionState>,
@@ -87,20 +87,20 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         data,
         tls,
         member,
-        join,
+        join_addresses: join,
         description,
         allowed_binds,
         legacy_defaults,
         backup_bandwidth_kib,
         drivers,
         ingress,
-        node_metrics,
+        export_host_metrics: node_metrics,
     } = config;
     let labels = description.labels.iter().map(|(name, value)| (name.clone(), value.clone()));
     let node = Arc::new(Node {
         id: tls.identity().node_id.clone(),
         name: member.name.clone(),
-        boot: member.boot,
+        boot_count: member.start_count,
         data: data.clone(),
         allowed_binds,
         legacy_defaults,
@@ -119,7 +119,7 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
     let worker = WorkerHandle {
         node: node.clone(),
         volumes: shared.volumes.clone(),
-        forwarding: shared.forwarding.clone(),
+        log_forwarder: shared.log_forwarder.clone(),
         logs: shared.logs.clone(),
         metrics_endpoint: MetricsEndpoint::new(
             description
@@ -156,7 +156,7 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         renewal::run(tls.clone(), data.root().to_owned(), managers.clone(), trust.subscribe()),
     );
     let agent = WorkerAgent {
-        last_received: tokio::time::Instant::now(),
+        last_message_at: tokio::time::Instant::now(),
         node,
         supervision: shared,
         revision_images: worker.revision_images.clone(),
@@ -164,10 +164,10 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         stats: worker.stats.clone(),
         tls,
         trust,
-        scraping: worker.metrics_endpoint.clone(),
+        metrics_endpoint: worker.metrics_endpoint.clone(),
         managers,
         description: description_to_pb(&description),
-        table,
+        assignments: table,
         tasks,
         endpoints,
         scope: scope.child("sessions"),

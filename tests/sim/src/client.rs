@@ -59,7 +59,7 @@ impl AdminAccess {
         net: &NetTransport,
     ) -> anyhow::Result<Self> {
         let identity = TlsIdentity::new(context.identity()?)?.with_transport(net);
-        Ok(Self { addresses, tls: TlsClient::manager(&identity) })
+        Ok(Self { addresses, tls: TlsClient::for_any_manager(&identity) })
     }
 
     pub fn control(&self, manager: usize) -> anyhow::Result<ControlClient<Channel>> {

@@ -154,7 +154,7 @@ impl ManagerHost {
             cli.check().map_err(|error| anyhow::anyhow!(error))?;
             let mut manager = RunningManager::start(cli, &environment).await?;
             set_context(&shared_context, Some(manager.context().clone()));
-            manager.participate().await?;
+            manager.join_and_start_loops().await?;
             let result = manager.run_until(async { stop.notified().await }).await;
             set_context(&shared_context, None);
             result

@@ -16,7 +16,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_runtime::{ContainerState, ObservedContainer};
 use cluster_volume::LocalVolumes;
 use cluster_volume::error::TransferError;
-use cluster_volume::orders::required_copy;
+use cluster_volume::orders::decode_required_copy;
 use cluster_volume::storage::attachments::LABEL;
 use cluster_volume::storage::file_systems::simulated::SimulatedFileSystems;
 use cluster_volume::storage::file_systems::{FileSystems as _, StorageFormat};
@@ -49,14 +49,15 @@ impl PartSender for WorkerDataDirs {
         volumes: &LocalVolumes,
         item: &pb::SendPart,
     ) -> Result<(), TransferError> {
-        let from = volumes.node.dirs.copy_dir(&required_copy(&item.from)?);
+        let from = volumes.node.dirs.copy_dir(&decode_required_copy(&item.from)?);
         if item.last {
             volumes.attachments.wait_detached(&from).await;
         }
         tokio::time::sleep(COPY_DURATION).await;
         let dirs = lock(&self.0);
-        let target_dir = dirs.get(&item.node_id).ok_or(TransferError::PeerAddress("address"))?;
-        let to = DataDir::new(target_dir).volumes().copy_dir(&required_copy(&item.to)?);
+        let target_dir =
+            dirs.get(&item.node_id).ok_or(TransferError::InvalidPeerAddress("address"))?;
+        let to = DataDir::new(target_dir).volumes().copy_dir(&decode_required_copy(&item.to)?);
         if let Some(stored) = item.stored.as_ref().filter(|stored| stored.size_bytes > 0) {
             let form = StorageFormat { size_bytes: stored.size_bytes, btrfs: stored.btrfs };
             let claim = MountRefs::default().acquire(to.clone(), 0);

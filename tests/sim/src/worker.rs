@@ -157,10 +157,10 @@ impl WorkerHost {
             self.runtime.simulate_exit(&container.id, None, Some(9));
         }
         let data = DataDir::new(&self.dir);
-        if data.volumes().leases().exists() {
-            std::fs::remove_dir_all(data.volumes().leases())?;
+        if data.volumes().leases_dir().exists() {
+            std::fs::remove_dir_all(data.volumes().leases_dir())?;
         }
-        self.disk.lose_power(&data.volumes().parts())
+        self.disk.lose_power(&data.volumes().parts_dir())
     }
 }
 
@@ -184,12 +184,12 @@ impl WorkerProcess {
         let scope = Scope::root("worker");
         let setup = WorkerConfig {
             ingress: None,
-            node_metrics: false,
+            export_host_metrics: false,
             data,
             tls: TlsIdentity::new(identity)?.with_transport(&self.net),
-            description: self.description(member.boot),
+            description: self.description(member.start_count),
             member,
-            join: self.managers,
+            join_addresses: self.managers,
             allowed_binds: Vec::new(),
             legacy_defaults: false,
             backup_bandwidth_kib: None,
@@ -219,7 +219,7 @@ impl WorkerProcess {
                 let (managers, name) = (&self.managers, &self.name);
                 let joined = join::join(managers, &token, name, &key, timeout, &self.net).await?;
                 let initial_member =
-                    MemberRecord { name: self.name.clone(), boot: 0, managers: Vec::new() };
+                    MemberRecord { name: self.name.clone(), start_count: 0, managers: Vec::new() };
                 initial_member.store(data)?;
                 joined.0.store(data.root())?;
                 member = Some(initial_member);
@@ -227,9 +227,9 @@ impl WorkerProcess {
             }
         };
         let initial_member =
-            || MemberRecord { name: self.name.clone(), boot: 0, managers: Vec::new() };
+            || MemberRecord { name: self.name.clone(), start_count: 0, managers: Vec::new() };
         let mut member = member.unwrap_or_else(initial_member);
-        member.boot += 1;
+        member.start_count += 1;
         member.store(data)?;
         Ok((identity, member))
     }
@@ -277,7 +277,7 @@ impl ImageProvider for SimImageStore {
             });
         }
         let config = ImageConfig { cmd: vec!["serve".into()], ..ImageConfig::default() };
-        let mut image = Image::detached(reference.clone(), config);
+        let mut image = Image::without_layers(reference.clone(), config);
         image.layers = vec![PathBuf::from("/nothing")];
         Ok(image)
     }

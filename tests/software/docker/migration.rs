@@ -186,8 +186,9 @@ fn deploy_shop(cluster: &Cluster) -> (Vec<Dockerd<'_>>, TestDatabase) {
 
 #[test]
 fn stack_migration_and_return_survive_kills_without_loss() {
-    let cluster =
-        Cluster::without_images("move-stack", 1, 2, |options| options.disk = Some(DISK_BYTES));
+    let cluster = Cluster::without_images("move-stack", 1, 2, |options| {
+        options.disk_bytes = Some(DISK_BYTES)
+    });
     let (swarm, database) = deploy_shop(&cluster);
     let docker = &swarm[0];
     let writer = RowWriter::start(&database, Duration::from_millis(10));
@@ -257,8 +258,9 @@ fn stack_migration_and_return_survive_kills_without_loss() {
 /// Also prints the migration times in docs/benchmarks.md, including the times for a server without data.
 #[test]
 fn large_database_migrates_back_within_a_minute() {
-    let cluster =
-        Cluster::without_images("move-large", 1, 2, |options| options.disk = Some(DISK_BYTES));
+    let cluster = Cluster::without_images("move-large", 1, 2, |options| {
+        options.disk_bytes = Some(DISK_BYTES)
+    });
     let (swarm, database) = deploy_shop(&cluster);
     let docker = &swarm[0];
     let fill_table =
@@ -296,8 +298,9 @@ fn large_database_migrates_back_within_a_minute() {
 
 #[test]
 fn project_recovers_from_failed_migration_and_returns_changed_files() {
-    let cluster =
-        Cluster::without_images("move-project", 1, 1, |options| options.disk = Some(DISK_BYTES));
+    let cluster = Cluster::without_images("move-project", 1, 1, |options| {
+        options.disk_bytes = Some(DISK_BYTES)
+    });
     let docker = &Dockerd::start(&cluster, "worker-1");
     docker.load_image(&install::web_archive());
     let dir = cluster.lab().dir().join("wiki");
@@ -378,8 +381,9 @@ fn project_recovers_from_failed_migration_and_returns_changed_files() {
 
 #[test]
 fn return_to_docker_saves_file_added_after_check() {
-    let cluster =
-        Cluster::without_images("move-late-edit", 1, 1, |options| options.disk = Some(DISK_BYTES));
+    let cluster = Cluster::without_images("move-late-edit", 1, 1, |options| {
+        options.disk_bytes = Some(DISK_BYTES)
+    });
     let docker = &Dockerd::start(&cluster, "worker-1");
     docker.load_image(&install::web_archive());
     let dir = cluster.lab().dir().join("wiki");
@@ -402,8 +406,9 @@ fn return_to_docker_saves_file_added_after_check() {
 
 #[test]
 fn failed_migration_keeps_file_added_during_final_copy() {
-    let cluster =
-        Cluster::without_images("move-edited", 1, 1, |options| options.disk = Some(DISK_BYTES));
+    let cluster = Cluster::without_images("move-edited", 1, 1, |options| {
+        options.disk_bytes = Some(DISK_BYTES)
+    });
     let docker = &Dockerd::start(&cluster, "worker-1");
     docker.load_image(&install::web_archive());
     let dir = cluster.lab().dir().join("wiki");

@@ -80,14 +80,15 @@ fn start_command_file(data: &Path) -> PathBuf {
 fn start_empty_hosts() -> DataTestEnv {
     DataTestEnv::from_cluster(Cluster::adopt(NAME, || {
         let mut options = LabOptions::new(NAME, install::bin_dir());
-        options.base = install::lab_base().to_owned();
-        (options.managers, options.workers, options.disk) = (1, WORKERS.len(), Some(DISK_BYTES));
+        options.labs_dir = install::lab_base().to_owned();
+        (options.managers, options.workers, options.disk_bytes) =
+            (1, WORKERS.len(), Some(DISK_BYTES));
         let wait = |machine: &LabMachine<'_>| {
             let line = "until [ -e $0 ]; do sleep 0.1; done; exec $(cat $0)";
-            let file = start_command_file(machine.data).display().to_string();
+            let file = start_command_file(machine.data_dir).display().to_string();
             ["sh", "-c", line, &file].map(str::to_owned).to_vec()
         };
-        Lab::up_machines(&options, wait).expect("the machines start");
+        Lab::up_hosts_only(&options, wait).expect("the machines start");
     }))
 }
 

@@ -19,7 +19,8 @@ fn drained_second_copy_stays_until_replacement_is_current() {
     let (home, old) = env.wait_protected("keys");
     let mut nodes = ["worker-1", "worker-2", "worker-3"].into_iter();
     let new = nodes.find(|node| *node != home && *node != old).expect("a third node");
-    let shape_link = |link| env.lab().shape_one_way(new, LinkDirection::In, Some(&home), link);
+    let shape_link =
+        |link| env.lab().shape_traffic_one_way(new, LinkDirection::In, Some(&home), link);
     shape_link(LinkShaping { rate_kbit: 1_000, ..LinkShaping::default() }).expect("a slow link");
 
     env.ctl_ok(&format!("node drain --detach {old}"));

@@ -196,8 +196,8 @@ fn partitioned_home_stops_before_takeover_and_sets_writes_aside() {
     let missing = assert_no_split_brain(&env, || {
         let cut = Instant::now();
         for other in ["manager-1", "worker-2", "worker-3"] {
-            env.lab().cut_link(&home, other).expect("cut");
-            env.lab().cut_link(other, &home).expect("cut");
+            env.lab().partition_link(&home, other).expect("cut");
+            env.lab().partition_link(other, &home).expect("cut");
         }
         env.wait_part("db", "is taken over", |part| part["node"] == *second);
         let missing = assert_loss_is_bounded(&env, &writer, cut);
@@ -278,7 +278,9 @@ fn late_copy_takes_over_only_with_accept_loss() {
     let ((home, second), early_rows) = (env.wait_protected("keys"), writer.rows());
     env.wait_replicated("keys");
     let slow = LinkShaping { rate_kbit: 1_000, ..LinkShaping::default() };
-    env.lab().shape_one_way(&second, LinkDirection::In, Some(&home), slow).expect("a slow link");
+    env.lab()
+        .shape_traffic_one_way(&second, LinkDirection::In, Some(&home), slow)
+        .expect("a slow link");
     env.write_filler(&keys, 30);
     env.wait_part("keys", "is late", |part| part["second_copy"]["state"] == "late");
     assert!(env.warnings("keys").contains("is late"), "{}", env.warnings("keys"));

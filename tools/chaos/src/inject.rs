@@ -125,7 +125,7 @@ impl FaultInjector<'_> {
             }
             Fault::Cuts => {
                 let description = match selector % 3 {
-                    0 => self.lab.cut(&node).map(|()| "partitioned")?,
+                    0 => self.lab.partition(&node).map(|()| "partitioned")?,
                     1 => self.cut_one_way(&node, LinkDirection::In, "inbound traffic dropped")?,
                     _ => self.cut_one_way(&node, LinkDirection::Out, "outbound traffic dropped")?,
                 };
@@ -133,7 +133,7 @@ impl FaultInjector<'_> {
             }
             Fault::Links => {
                 let (description, link) = degraded_link(selector);
-                self.lab.shape(&node, link)?;
+                self.lab.shape_traffic(&node, link)?;
                 on_node(description, RevertAction::HealNetwork)
             }
             Fault::Shims | Fault::Containers | Fault::Hangs => {
@@ -157,7 +157,7 @@ impl FaultInjector<'_> {
         direction: LinkDirection,
         description: &'static str,
     ) -> Result<&'static str> {
-        self.lab.cut_one_way(node, direction)?;
+        self.lab.partition_one_way(node, direction)?;
         Ok(description)
     }
 

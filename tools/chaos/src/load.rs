@@ -148,7 +148,7 @@ impl ClientLoad {
         })?;
         let runtime = runtime.map_err(|source| ChaosError::Runtime { source })?;
         let shared = Arc::new(LoadState {
-            tls: TlsClient::manager(&identity),
+            tls: TlsClient::for_any_manager(&identity),
             managers: context.managers.clone(),
             image: config.image.to_owned(),
             started_at: config.started_at,

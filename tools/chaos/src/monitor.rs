@@ -130,7 +130,7 @@ impl MonitorLoop {
             return;
         }
         self.down.remove(node);
-        let exit_status = self.lab.agent_exit(node).ok().flatten().unwrap_or_default();
+        let exit_status = self.lab.agent_exit_status(node).ok().flatten().unwrap_or_default();
         let log = std::fs::read(self.lab.log_path(node)).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
         let last_error = log.lines().rev().find(|line| line.contains("ERROR")).unwrap_or_default();

@@ -107,7 +107,7 @@ fn fault_targets(lab: &Lab, nodes: &[NodeStatus]) -> Result<FaultTargets> {
     Ok(FaultTargets {
         managers: names_with_role(NodeRole::Manager),
         workers: names_with_role(NodeRole::Worker),
-        bounded_disks: lab.has_bounded_disks()?,
+        bounded_disks: lab.has_size_limited_disks()?,
     })
 }
 

@@ -1,6 +1,6 @@
 //! Fuzz target for route certificates, which users upload and ACME servers return.
 
-use cluster_identity::routes::{CertificateChain, MAX_PEM_BYTES, renewal_id_parts, trusted_roots};
+use cluster_identity::routes::{CertificateChain, MAX_PEM_BYTES, acme_renewal_id, trusted_roots};
 
 const HOST: &str = "app.example.com";
 const NOW_UNIX: u64 = 1_700_000_000;
@@ -9,7 +9,7 @@ const NOW_UNIX: u64 = 1_700_000_000;
 /// values must round-trip.
 pub fn uploaded_chain(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
-    let _ = (trusted_roots(&text), renewal_id_parts(&text));
+    let _ = (trusted_roots(&text), acme_renewal_id(&text));
     let parsed = match CertificateChain::parse(HOST, &text, &text, NOW_UNIX) {
         Ok(parsed) => parsed,
         Err(error) => return assert!(!error.to_string().contains(char::is_control)),

@@ -16,10 +16,10 @@ use crate::scratch;
 pub fn identity(data: &[u8]) {
     let temp = scratch::temp_dir();
     fs::write(Identity::path(temp.path()), data).expect("the input is written");
-    if let Ok(identity) = Identity::load_any_age(temp.path()) {
-        let _ = identity.check_dates(1_700_000_000);
+    if let Ok(identity) = Identity::load_ignoring_expiry(temp.path()) {
+        let _ = identity.check_validity_period(1_700_000_000);
         identity.store(temp.path()).expect("a loaded identity can be stored");
-        Identity::load_any_age(temp.path()).expect("a stored identity loads");
+        Identity::load_ignoring_expiry(temp.path()).expect("a stored identity loads");
     }
     let path = temp.path().join("context.json");
     fs::write(&path, data).expect("the input is written");
@@ -43,21 +43,21 @@ pub fn worker_files(data: &[u8]) {
             round_trip_assignments(&dir, &bytes);
         }
         2 => {
-            fs::write(dir.member(), data).expect("the input is written");
+            fs::write(dir.member_file(), data).expect("the input is written");
             if let Ok(Some(member)) = MemberRecord::load(&dir) {
                 member.store(&dir).expect("a loaded file can be stored");
                 assert_eq!(MemberRecord::load(&dir).ok().flatten(), Some(member));
             }
         }
         3 => {
-            let task = dir.task(TaskId(1));
+            let task = dir.task_dir(TaskId(1));
             fs::create_dir_all(&task).expect("the task directory is created");
             fs::write(task.join("record.json"), data).expect("the input is written");
             let _ = TaskRecord::load(&task);
         }
         _ => {
-            fs::write(dir.contact(), data).expect("the input is written");
-            let _ = ManagerContact::load(dir.contact()).elapsed_ms();
+            fs::write(dir.last_contact_file(), data).expect("the input is written");
+            let _ = ManagerContact::load(dir.last_contact_file()).elapsed_ms();
         }
     }
 }

@@ -13,16 +13,16 @@ use crate::scratch;
 
 /// The limits are low, so that small inputs reach all of them.
 const LIMITS: ImageLimits = ImageLimits {
-    layer_entries: 200,
-    layer_bytes: 1 << 20,
-    path_bytes: 64 << 10,
-    compression_ratio: 100,
+    max_layer_entries: 200,
+    max_layer_bytes: 1 << 20,
+    max_path_bytes: 64 << 10,
+    max_compression_ratio: 100,
     ratio_exempt_bytes: 64 << 10,
-    layers: 8,
-    document_bytes: 64 << 10,
-    header_bytes: 64 << 10,
-    archive_entries: 64,
-    archive_bytes: 4 << 20,
+    max_layers: 8,
+    max_document_bytes: 64 << 10,
+    max_header_bytes: 64 << 10,
+    max_archive_entries: 64,
+    max_archive_bytes: 4 << 20,
 };
 
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
@@ -60,7 +60,7 @@ pub fn layer(data: &[u8]) {
     assert_eq!(siblings, ["into", "packed", "secret"], "the layer escaped");
     let mut usage = DiskUsage::default();
     add_disk_usage(&target, &mut usage, 0);
-    assert!(usage.bytes <= LIMITS.layer_bytes, "{} bytes were unpacked", usage.bytes);
+    assert!(usage.bytes <= LIMITS.max_layer_bytes, "{} bytes were unpacked", usage.bytes);
 }
 
 /// Unpacks the input as an archive of files copied from a container. No file may escape the target directory.
@@ -99,7 +99,7 @@ fn add_disk_usage(dir: &Path, usage: &mut DiskUsage, depth: usize) {
 /// same result.
 pub fn archive(data: &[u8]) {
     let dir = scratch::temp_dir();
-    let store = ImageStore::open_with(&dir.path().join("store"), LIMITS).expect("a store");
+    let store = ImageStore::open_with_limits(&dir.path().join("store"), LIMITS).expect("a store");
     let data = data.to_vec();
     RUNTIME.block_on(async {
         let Ok(imported) = store.import_from(Cursor::new(data.clone())).await else {
@@ -109,7 +109,7 @@ pub fn archive(data: &[u8]) {
         };
         for name in imported.iter().flat_map(|image| &image.names) {
             let options = RegistryOptions::default();
-            let image = store.ensure(name, PullPolicy::Never, &options, None, None).await;
+            let image = store.ensure_image(name, PullPolicy::Never, &options, None, None).await;
             image.unwrap_or_else(|error| panic!("{name} was imported but is missing: {error}"));
         }
         let reimported = store.import_from(Cursor::new(data)).await;

@@ -41,7 +41,7 @@ pub fn compose(data: &[u8]) {
     let read_file = |_: &str| Err("no such file".to_owned());
     let load = |text: &str| {
         let source = ComposeSource { name: "compose.yaml".into(), text: text.to_owned() };
-        load(&[source], &LoadContext { variables: &variables, read_file: &read_file })
+        load(&[source], &LoadContext { lookup_variable: &variables, read_file: &read_file })
     };
     let Ok(loaded) = load(text) else { return };
     let printed = emit(&loaded.root);

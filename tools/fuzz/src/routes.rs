@@ -27,17 +27,17 @@ pub fn traefik(data: &[u8]) {
     let file = serde_json::json!({ "services": { "web": { "image": "web", "labels": labels } } });
     let source = ComposeSource { name: "compose.yaml".into(), text: file.to_string() };
     let load_context =
-        LoadContext { variables: &|_| None, read_file: &|_| Err("no such file".to_owned()) };
+        LoadContext { lookup_variable: &|_| None, read_file: &|_| Err("no such file".to_owned()) };
     let Ok(loaded) = load(&[source], &load_context) else { return };
     let stack_context = StackContext {
         name: "shop",
         dir: Path::new("/nonexistent"),
-        variables: &|_| None,
+        lookup_variable: &|_| None,
         profiles: &[],
-        builds: false,
-        volumes: &BTreeSet::new(),
-        services: &[],
-        prunes: false,
+        builds_images: false,
+        existing_volumes: &BTreeSet::new(),
+        deployed_services: &[],
+        prunes_services: false,
         allows_writable_secrets: true,
     };
     for member in

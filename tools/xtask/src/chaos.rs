@@ -62,8 +62,8 @@ pub fn run(args: &ChaosArgs) -> Result<()> {
     let mut options = LabOptions::new(&args.name, &bin_dir);
     options.managers = args.managers;
     options.workers = args.workers;
-    options.disk = Some(DISK_BYTES);
-    Lab::remove_in(&options.base, &args.name).context("removing an earlier lab")?;
+    options.disk_bytes = Some(DISK_BYTES);
+    Lab::remove_in(&options.labs_dir, &args.name).context("removing an earlier lab")?;
     let cluster = LabCluster::with_options(&options)?;
     cluster.lab.load_image(&archive).context("loading the image")?;
 

@@ -76,14 +76,14 @@ impl LabCluster {
     /// name.
     pub fn up(name: &str, bin_dir: &Path) -> Result<Self> {
         let options = LabOptions::new(name, bin_dir);
-        Lab::remove_in(&options.base, name).context("removing an earlier lab")?;
+        Lab::remove_in(&options.labs_dir, name).context("removing an earlier lab")?;
         Self::with_options(&options)
     }
 
     /// Starts a lab with these options.
     pub fn with_options(options: &LabOptions) -> Result<Self> {
         let lab = Lab::up(options).context("starting the lab")?;
-        Ok(Self { lab, ctl: options.helper.clone() })
+        Ok(Self { lab, ctl: options.helper_binary.clone() })
     }
 
     /// Runs `clusterctl` on the lab's client and returns its stdout. An error includes its output.

@@ -74,9 +74,9 @@ pub fn run(args: &DemoArgs) -> Result<()> {
     );
     let mut options = LabOptions::new(LAB_NAME, &bin_dir);
     // Images have thousands of files, and removing them from a real disk can take a minute.
-    options.worker_disk = Some(WORKER_DISK_BYTES);
+    options.worker_disk_bytes = Some(WORKER_DISK_BYTES);
     options.worker_args.extend(["--insecure-registry".into(), REGISTRY_ADDRESS.into()]);
-    Lab::remove_in(&options.base, LAB_NAME).context("removing an earlier lab")?;
+    Lab::remove_in(&options.labs_dir, LAB_NAME).context("removing an earlier lab")?;
     let cluster = LabCluster::with_options(&options)?;
     print_result(started.elapsed(), "all six are ready");
     let result = run_scenario(&cluster).and_then(|()| {

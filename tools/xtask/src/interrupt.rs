@@ -4,7 +4,7 @@ use std::process::exit;
 use std::thread;
 
 use anyhow::{Context, Result};
-use cluster_lab::{Lab, default_base};
+use cluster_lab::{Lab, default_labs_dir};
 use nix::sys::signal::{SigSet, Signal};
 
 /// The exit code that shells report for a command that SIGINT terminated.
@@ -22,7 +22,7 @@ pub fn remove_labs_on_signal(names: &'static [&'static str]) -> Result<()> {
         if signals.wait().is_ok() {
             eprintln!("\ninterrupted; removing the lab");
             for name in names {
-                if let Err(error) = Lab::remove_in(&default_base(), name) {
+                if let Err(error) = Lab::remove_in(&default_labs_dir(), name) {
                     eprintln!("error: {error}; `clusterctl lab down --name {name}` tries again");
                 }
             }

@@ -26,6 +26,7 @@ macro_rules! calls {
     };
 }
 
+// Each line is `KIND method: Request -> Response`. After a broken connection, a `Read` is retried and a `Write` is not.
 calls! {
     Write create_service: CreateServiceRequest -> pb::CreateServiceResponse;
     Write update_service: UpdateServiceRequest -> pb::UpdateServiceResponse;

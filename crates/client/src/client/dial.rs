@@ -135,7 +135,7 @@ fn connect_hint(error: &ConnectError) -> Option<&'static str> {
     match error {
         ConnectError::OtherCluster { .. }
         | ConnectError::WrongPeer { .. }
-        | ConnectError::RejectedIssuer { .. } => Some(
+        | ConnectError::LocalCertIssuerRejected { .. } => Some(
             "`clusterctl context ls` lists all contexts; if this cluster's CA was replaced, another administrator \
              makes a new one with `clusterctl context create`, and managers have admin.json in their data folders",
         ),
@@ -149,7 +149,7 @@ fn connect_hint(error: &ConnectError) -> Option<&'static str> {
         ConnectError::PeerExpired { .. }
         | ConnectError::PeerNotYetValid { .. }
         | ConnectError::LocalCertNotYetValid { .. }
-        | ConnectError::RejectedValidity { .. } => {
+        | ConnectError::LocalCertDatesRejected { .. } => {
             Some("compare this machine's clock with the managers' clocks")
         }
         _ => None,

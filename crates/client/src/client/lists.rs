@@ -25,7 +25,8 @@ impl Client {
         }
     }
 
-    /// Returns the service changes that wait for other services or were abandoned. Managers before 0.3.0 have none.
+    /// Returns the queued service changes, which wait until the services that they depend on are ready, or were
+    /// abandoned. Managers before 0.3.0 have no such queue.
     pub async fn queued_changes(&mut self, stale: bool) -> Result<Vec<QueuedChange>, Error> {
         if !self.queues_changes() {
             return Ok(Vec::new());
@@ -36,12 +37,13 @@ impl Client {
         }
     }
 
+    /// Returns whether the current manager has at least this feature version, or has not reported its version yet.
     fn may_support(&self, version: ClusterVersion) -> bool {
         self.manager_version.is_none_or(|manager| manager >= version)
     }
 
-    /// Returns false if the current manager is known to be older than 0.3.0, and so supports neither dependencies nor
-    /// roles.
+    /// Returns whether the current manager may support queued service changes. Returns false if it is known to be older
+    /// than 0.3.0, and so supports neither dependencies nor roles.
     pub fn queues_changes(&self) -> bool {
         self.may_support(ClusterVersion::V0_3)
     }

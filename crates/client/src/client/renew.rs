@@ -35,8 +35,8 @@ impl Client {
     /// Renews a stored context once half of its certificate's lifetime has passed, so that occasional use is enough to
     /// keep access to the cluster. A failed renewal does not affect the request.
     pub(super) async fn renew_if_due(&mut self) {
-        let Some(file) = self.file.clone() else { return };
-        if std::mem::replace(&mut self.checked_expiry, true) || !is_renewal_due(&self.context) {
+        let Some(file) = self.context_file.clone() else { return };
+        if std::mem::replace(&mut self.renewal_checked, true) || !is_renewal_due(&self.context) {
             return;
         }
         let old = self.context.clone();
@@ -114,7 +114,7 @@ mod tests {
     async fn stored_context_is_renewed_after_half_its_lifetime() -> Result<(), Error> {
         let authority = ca("c1");
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::at(dir.path());
+        let store = Store::in_dir(dir.path());
         let identity = TlsIdentity::new(member(&authority, Role::Manager, "m1")).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -134,7 +134,7 @@ mod tests {
                 context.chain_pem,
                 "the client has no file to update"
             );
-            client.file = Some(store.path(name));
+            client.context_file = Some(store.path(name));
             client.renew_if_due().await;
             let stored = store.load(name)?;
             assert_eq!(stored.chain_pem != context.chain_pem, is_renewed, "{name}");

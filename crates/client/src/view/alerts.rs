@@ -13,20 +13,25 @@ pub struct AlertsView {
 #[derive(Debug, Serialize)]
 pub struct AlertTargetView {
     pub name: String,
-    /// The kind of target: `webhook`, `mail` or `alive`.
+    /// The kind of target: `webhook`, `mail` or `alive` (a heartbeat URL that is pinged periodically).
     pub kind: String,
     /// The scheme and host of the URL; the rest is omitted.
     pub url: String,
     /// The payload format: `json`, `slack`, `discord`, `teams` or `text`.
     pub format: String,
     pub recipients: Vec<String>,
+    /// Filters of the form `stack=NAME` or `service=NAME`. If empty, the target receives all alerts.
     pub only: Vec<String>,
+    /// Whether alerts about services that still have a ready task are skipped.
     pub only_when_down: bool,
+    /// Number of log lines to include in a notification.
     pub lines: u32,
     pub created_at_ms: u64,
     /// Time of the last delivery, or null if there was none.
     pub delivered_at_ms: Option<u64>,
+    /// Number of undelivered notifications.
     pub waiting: u32,
+    /// Number of dropped notifications.
     pub lost: u64,
     /// The error of the last delivery attempt.
     pub failure: String,

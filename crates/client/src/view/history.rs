@@ -26,7 +26,9 @@ pub struct RolloutView {
     pub kind: String,
     /// `running`, `awaiting-promotion`, `paused-by-user`, `paused` or `completed`
     pub state: String,
+    /// The revision that is being replaced.
     pub from: u32,
+    /// The target revision.
     pub to: u32,
     pub started_at_ms: u64,
     pub since_ms: u64,
@@ -56,6 +58,7 @@ pub struct EventView {
 pub struct ExplainView {
     pub service: String,
     pub service_id: String,
+    /// Conditions that block the whole service, such as a paused update.
     pub remarks: Vec<String>,
     pub slots: Vec<SlotView>,
     /// The service's events, oldest first.
@@ -66,13 +69,16 @@ pub struct ExplainView {
 pub struct SlotView {
     pub slot: u32,
     pub task: Option<TaskView>,
+    /// The reason why the task was placed on its node, or why it is unscheduled.
     pub verdict: String,
     pub obstacles: Vec<ObstacleView>,
+    /// Possible fixes for the obstacles.
     pub remedies: Vec<String>,
     /// The slot's previous tasks, newest first.
     pub history: Vec<TaskView>,
 }
 
+/// One reason (`why`) for which the scheduler ruled out a number of nodes (`nodes`).
 #[derive(Debug, Serialize)]
 pub struct ObstacleView {
     pub nodes: u32,

@@ -47,6 +47,7 @@ pub struct NodeView {
     pub version: u64,
 }
 
+/// A generic resource of a node, such as GPUs.
 #[derive(Debug, Serialize)]
 pub struct GenericView {
     pub kind: String,
@@ -153,11 +154,15 @@ pub struct ManagerView {
     pub address: String,
     pub leader: bool,
     pub voter: bool,
+    /// The highest Raft log index known to be replicated to this manager, or 0 if unknown.
     pub matched: u64,
+    /// Whether this is the manager that responded to the request.
     pub answering: bool,
     /// `leader`, `voter`, `spare` or `leaving`
     pub role: String,
+    /// Whether the manager is reachable from the leader or, if there is no leader, from the responding manager.
     pub heard: bool,
+    /// Time for which the manager has been unreachable.
     pub silent_ms: u64,
     /// Number of log entries that the manager is behind, or null if unknown.
     pub lag: Option<u64>,

@@ -12,6 +12,7 @@ pub struct RouteView {
     pub path: String,
     /// The container port, or null for the port that the image exposes.
     pub port: Option<u32>,
+    /// Whether the route's path prefix is removed before a request is forwarded.
     pub strip: bool,
     pub redirect: String,
     /// `auto`, `internal` or `off`
@@ -23,6 +24,7 @@ pub struct RouteView {
     pub sticky: bool,
     /// Basic authentication credentials, each as `USER:HASH`.
     pub auth: Vec<String>,
+    /// The allowed address ranges of clients. If empty, all clients are allowed.
     pub allow: Vec<String>,
     pub compress: bool,
     pub request_headers: BTreeMap<String, String>,
@@ -86,8 +88,9 @@ pub struct RouteStatusView {
     /// The route's public URL.
     pub url: String,
     pub service: String,
-    /// Number of tasks that accept requests. `desired` is the number that should.
+    /// Number of tasks that accept requests.
     pub ready: u32,
+    /// Desired number of tasks.
     pub desired: u32,
     pub https: bool,
     /// Null if no certificate has been issued yet, or none is needed.

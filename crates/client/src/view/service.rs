@@ -24,8 +24,8 @@ pub struct ServiceView {
     /// The desired number of tasks. In global modes, this is one for each eligible node.
     pub desired: u32,
     pub running: u32,
-    /// For a job, the number of slots that completed in the current run. For a service, the number that completed and
-    /// are not restarted.
+    /// For a job, the number of slots (replica positions) that completed in the current run. For any other service, the
+    /// number of slots whose task completed and is not restarted.
     pub completed: u32,
     /// Number of tasks that still run an older revision.
     pub outdated: u32,
@@ -88,10 +88,12 @@ pub struct TaskSpecView {
     /// `spread` or `bin-pack`; empty for the cluster's default.
     pub strategy: String,
     pub affinities: Vec<AffinityView>,
+    /// Reserved amounts of generic resources, such as GPUs, by kind.
     pub generic: BTreeMap<String, u64>,
     pub host_ports: Vec<PortView>,
     pub health: HealthView,
     pub drain_timeout_ms: u64,
+    /// A counter that is incremented to replace every task although nothing else changed.
     pub force_update: u64,
 }
 
@@ -289,9 +291,9 @@ impl From<pb::ContainerSpec> for ContainerView {
             stop_signal: container.stop_signal,
             stop_grace_period_ms: container
                 .stop_grace_period_ms
-                .unwrap_or(cluster_wire::spec::STOP_GRACE_PERIOD_MS),
+                .unwrap_or(cluster_wire::spec::DEFAULT_STOP_GRACE_PERIOD_MS),
             labels: container.labels,
-            // Values that only a newer manager knows cannot be shown.
+            // If a newer manager sent a value that this release cannot decode, the default options are shown.
             options: container_options_from_pb(*container.options.unwrap_or_default())
                 .unwrap_or_default(),
         }

@@ -29,10 +29,12 @@ pub struct TaskView {
     pub restarts: u32,
     pub created_at_ms: u64,
     pub started_at_ms: Option<u64>,
+    /// The earliest time at which this replacement task may start, or null if it need not wait.
     pub not_before_ms: Option<u64>,
     /// Whether the task is running and receives connections.
     pub ready: bool,
-    /// Id of the older task in the same slot alongside which this task starts; empty if there is none.
+    /// Id of the older task in the same slot (replica position) that keeps running while this task starts; empty if
+    /// there is none.
     pub beside: String,
     /// Whether the task exited several times in a row and is backing off before the next attempt.
     pub crash_loop: bool,

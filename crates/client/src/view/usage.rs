@@ -9,7 +9,7 @@ pub struct ServiceUsageView {
     pub name: String,
     pub running: u32,
     pub desired: u32,
-    /// Number of running tasks that are not included in the totals.
+    /// Number of running tasks that have no measurement, and so are not included in `in_use`.
     pub unmeasured: u32,
     #[serde(flatten)]
     pub in_use: InUseView,
@@ -59,7 +59,7 @@ pub struct InUseView {
 #[derive(Debug, Serialize)]
 pub struct FailuresView {
     pub failures: u32,
-    /// Whether there were further failures, whose tasks are no longer retained.
+    /// Whether `failures` is only a lower bound, because older failed tasks are no longer retained.
     pub more: bool,
     /// The cause of the latest failure.
     pub cause: String,
@@ -95,7 +95,7 @@ impl From<Option<pb::InUse>> for InUseView {
         let Some(in_use) = in_use else { return Self::default() };
         let ratio = |permille: u32| f64::from(permille) / 1000.0;
         Self {
-            cpu_cores: Some(cluster_wire::usage::cores(&in_use)),
+            cpu_cores: Some(cluster_wire::usage::cpu_cores(&in_use)),
             cpu_ratio: in_use.cpu_permille.map(ratio),
             memory_bytes: Some(in_use.memory_bytes),
             memory_ratio: in_use.memory_permille.map(ratio),

@@ -14,7 +14,7 @@ fn load_texts(texts: &[&str], files: &[(&str, &str)]) -> Result<LoadedProject, C
         let found = files.iter().find(|(name, _)| *name == path.trim_start_matches("./"));
         found.map(|(_, text)| (*text).to_owned()).ok_or_else(|| "is not there".to_owned())
     };
-    load(&sources, &LoadContext { variables: &variables, read_file: &read })
+    load(&sources, &LoadContext { lookup_variable: &variables, read_file: &read })
 }
 
 fn render(texts: &[&str], files: &[(&str, &str)]) -> String {
@@ -286,7 +286,7 @@ fn unset_variable_is_reported_once() {
     let loaded = load_texts(&["services:\n  a: {image: 'x:$V', user: $V}\n"], &[]).unwrap();
     let location = SourceLocation { file: "1.yaml".into(), line: 2 };
     assert_eq!(
-        loaded.unset,
+        loaded.unset_variables,
         [UnsetVariable {
             name: "V".into(),
             location,

@@ -50,10 +50,10 @@ pub fn replace_static_addresses(
     }
 }
 
-/// Returns the static addresses, each with the key of its service.
+/// Returns `(address, service key)` for each static address in the file.
 pub fn static_addresses<'a>(services: &YamlField<'a>) -> Vec<(&'a str, &'a str)> {
     let mut owners = Vec::new();
-    for (key, service) in services.services().unwrap_or_default() {
+    for (key, service) in services.service_entries().unwrap_or_default() {
         let networks = service.get("networks").and_then(|networks| networks.all_entries().ok());
         for (_, network) in networks.unwrap_or_default() {
             let values = ADDRESS_KEYS.iter().filter_map(|key| network.get(key)?.text().ok());
@@ -71,7 +71,7 @@ fn replace_address(text: &str, address: &str, name: &str) -> Option<String> {
     let mut rest = text;
     while let Some(index) = rest.find(address) {
         let (before, after) = (&rest[..index], &rest[index + address.len()..]);
-        let is_range = after
+        let is_cidr = after
             .strip_prefix('/')
             .is_some_and(|after| after.starts_with(|c: char| c.is_ascii_digit()));
         let previous = output.chars().chain(before.chars()).next_back();
@@ -82,7 +82,7 @@ fn replace_address(text: &str, address: &str, name: &str) -> Option<String> {
             previous.is_some_and(is_ipv4_char) || after.starts_with(is_ipv4_char)
         };
         output.push_str(before);
-        output.push_str(if is_range || is_substring { address } else { name });
+        output.push_str(if is_cidr || is_substring { address } else { name });
         rest = after;
     }
     output.push_str(rest);

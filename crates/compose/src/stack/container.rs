@@ -18,26 +18,32 @@ type OptionParser = fn(&YamlField<'_>, &mut pb::ContainerOptions) -> Result<(), 
 
 /// The keys that each set one container option, with their parsers.
 pub const OPTIONS: &[(&str, OptionParser)] = &[
-    ("init", |field, options| set(&mut options.init, field.parse_bool())),
-    ("tty", |field, options| set(&mut options.tty, field.parse_bool())),
-    ("privileged", |field, options| set(&mut options.privileged, field.parse_bool())),
-    ("cap_add", |field, options| set(&mut options.cap_add, field.parse_each(capability))),
-    ("cap_drop", |field, options| set(&mut options.cap_drop, field.parse_each(capability))),
-    ("devices", |field, options| set(&mut options.devices, devices(field))),
-    ("dns", |field, options| set(&mut options.dns, non_empty_items(field))),
-    ("dns_search", |field, options| set(&mut options.dns_search, non_empty_items(field))),
-    ("dns_opt", |field, options| set(&mut options.dns_options, non_empty_items(field))),
-    ("extra_hosts", |field, options| set(&mut options.hosts, field.parse_each(host))),
-    ("group_add", |field, options| set(&mut options.groups, field.texts())),
-    ("tmpfs", |field, options| set(&mut options.tmpfs, field.parse_each(tmpfs))),
-    ("shm_size", |field, options| set(&mut options.shm_size_bytes, field.parse(bytes))),
-    ("pids_limit", |field, options| set(&mut options.pids_limit, field.parse(pids).map(Some))),
-    ("oom_score_adj", |field, options| set(&mut options.oom_score_adj, field.parse(oom_score))),
-    ("security_opt", |field, options| {
-        set(&mut options.security_opts, field.parse_each(security_option))
+    ("init", |field, options| assign_parsed(&mut options.init, field.parse_bool())),
+    ("tty", |field, options| assign_parsed(&mut options.tty, field.parse_bool())),
+    ("privileged", |field, options| assign_parsed(&mut options.privileged, field.parse_bool())),
+    ("cap_add", |field, options| assign_parsed(&mut options.cap_add, field.parse_each(capability))),
+    ("cap_drop", |field, options| {
+        assign_parsed(&mut options.cap_drop, field.parse_each(capability))
     }),
-    ("sysctls", |field, options| set(&mut options.sysctls, sysctls(field))),
-    ("ulimits", |field, options| set(&mut options.ulimits, ulimits(field))),
+    ("devices", |field, options| assign_parsed(&mut options.devices, devices(field))),
+    ("dns", |field, options| assign_parsed(&mut options.dns, non_empty_items(field))),
+    ("dns_search", |field, options| assign_parsed(&mut options.dns_search, non_empty_items(field))),
+    ("dns_opt", |field, options| assign_parsed(&mut options.dns_options, non_empty_items(field))),
+    ("extra_hosts", |field, options| assign_parsed(&mut options.hosts, field.parse_each(host))),
+    ("group_add", |field, options| assign_parsed(&mut options.groups, field.string_items())),
+    ("tmpfs", |field, options| assign_parsed(&mut options.tmpfs, field.parse_each(tmpfs))),
+    ("shm_size", |field, options| assign_parsed(&mut options.shm_size_bytes, field.parse(bytes))),
+    ("pids_limit", |field, options| {
+        assign_parsed(&mut options.pids_limit, field.parse(pids).map(Some))
+    }),
+    ("oom_score_adj", |field, options| {
+        assign_parsed(&mut options.oom_score_adj, field.parse(oom_score))
+    }),
+    ("security_opt", |field, options| {
+        assign_parsed(&mut options.security_opts, field.parse_each(security_option))
+    }),
+    ("sysctls", |field, options| assign_parsed(&mut options.sysctls, sysctls(field))),
+    ("ulimits", |field, options| assign_parsed(&mut options.ulimits, ulimits(field))),
 ];
 
 /// Applies a service key to the container. Returns false if the key is not a container setting.
@@ -70,7 +76,7 @@ pub fn read(
             }
         }
         "labels" => {
-            let labels = field.pairs()?.into_iter();
+            let labels = field.string_pairs()?.into_iter();
             container.labels.extend(labels.map(|(key, value)| (key, value.unwrap_or_default())));
         }
         "logging" => read_logging(field, container.options.get_or_insert_default(), notices)?,
@@ -82,7 +88,7 @@ pub fn read(
     Ok(true)
 }
 
-fn set<T>(target: &mut T, value: Result<T, ComposeError>) -> Result<(), ComposeError> {
+fn assign_parsed<T>(target: &mut T, value: Result<T, ComposeError>) -> Result<(), ComposeError> {
     value.map(|value| *target = value)
 }
 
@@ -90,13 +96,17 @@ fn oom_score(text: &str) -> Result<i32, String> {
     text.parse().map_err(|_| "is not -1000 to 1000".to_owned())
 }
 
-/// Docker accepts both `=` and `:`.
+/// Normalizes an item of `security_opt` to `KEY=VALUE`. Docker also accepts `KEY:VALUE`.
 fn security_option(text: &str) -> Result<String, String> {
     Ok(text.replacen(':', "=", 1).replace("no-new-privileges=true", "no-new-privileges"))
 }
 
 fn sysctls(field: &YamlField<'_>) -> Result<BTreeMap<String, String>, ComposeError> {
-    Ok(field.pairs()?.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
+    Ok(field
+        .string_pairs()?
+        .into_iter()
+        .map(|(key, value)| (key, value.unwrap_or_default()))
+        .collect())
 }
 
 fn optional_text(field: &YamlField<'_>) -> Result<Option<String>, ComposeError> {
@@ -105,7 +115,7 @@ fn optional_text(field: &YamlField<'_>) -> Result<Option<String>, ComposeError> 
 
 /// Returns the items of a list, without empty strings, which mean "none".
 fn non_empty_items(field: &YamlField<'_>) -> Result<Vec<String>, ComposeError> {
-    let mut items = field.texts()?;
+    let mut items = field.string_items()?;
     items.retain(|word| !word.is_empty());
     Ok(items)
 }
@@ -113,7 +123,7 @@ fn non_empty_items(field: &YamlField<'_>) -> Result<Vec<String>, ComposeError> {
 /// Parses a command. A list is used unchanged. A string is split by shell rules, but no shell runs it.
 fn command_line(field: &YamlField<'_>) -> Result<Vec<String>, ComposeError> {
     match field.node.value {
-        YamlValue::List(_) => field.texts(),
+        YamlValue::List(_) => field.string_items(),
         _ => field.parse(split_words).map(|words| words.0),
     }
 }
@@ -148,8 +158,9 @@ fn read_logging(
     options: &mut pb::ContainerOptions,
     notices: &mut Vec<StackNotice>,
 ) -> Result<(), ComposeError> {
-    // `keep` applies to every driver and is never ignored. Otherwise log lines would leave their node although the file
-    // forbids it.
+    // The option `keep` controls whether another worker stores a copy of the log's last lines. It is read before the
+    // driver is checked: if it were ignored with an unsupported driver, log lines would leave their node despite `keep:
+    // off`.
     if let Some(keep) = field.get("options").and_then(|options| options.get("keep")) {
         match log_option(&format!("keep={}", keep.text()?)) {
             Ok(LogOption::Keep(true)) => {}

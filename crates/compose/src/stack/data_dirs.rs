@@ -6,7 +6,7 @@
 //!
 //! A directory that already contains files also becomes a volume, seeded with these files, because configuration cannot
 //! be distinguished from data. The exceptions are mount targets that common images only read ([`READ_ONLY_TARGETS`]).
-//! Such a directory does not pin its service to a node.
+//! These directories need no volume, so their services can run on any node.
 //!
 //! *Guarantee.* A directory whose volume exists in the cluster keeps that volume, even if other mounts in the file or
 //! the local files have changed. No service loses access to its data.
@@ -26,7 +26,7 @@ pub struct DataDirs(BTreeMap<String, BackingVolume>);
 struct BackingVolume {
     volume: String,
     /// Whether the volume already exists in the cluster.
-    exists: bool,
+    volume_exists: bool,
 }
 
 /// The volume and subpath that hold a local directory's data.
@@ -36,7 +36,7 @@ pub struct DataDir {
     /// The path within the volume. Empty for the volume's root.
     pub subpath: String,
     /// Whether the volume already exists in the cluster.
-    pub exists: bool,
+    pub volume_exists: bool,
 }
 
 /// Mount targets for configuration and web pages that images only read, even if the mount is writable.
@@ -68,7 +68,7 @@ impl DataDirs {
     pub fn from_services(services: &YamlField<'_>, objects: &StackObjects<'_>) -> Self {
         let mut paths: Vec<String> = Vec::new();
         let mut mount_counts: BTreeMap<String, usize> = BTreeMap::new();
-        for (_, service) in services.services().unwrap_or_default() {
+        for (_, service) in services.service_entries().unwrap_or_default() {
             let mounts = service.get("volumes").and_then(|volumes| volumes.items().ok());
             let sources = mounts.unwrap_or_default().into_iter();
             let sources: BTreeSet<String> = sources
@@ -77,7 +77,7 @@ impl DataDirs {
             sources.into_iter().for_each(|source| *mount_counts.entry(source).or_default() += 1);
         }
         // Errors are ignored here and reported later, when the service is parsed.
-        for (_, service) in services.services().unwrap_or_default() {
+        for (_, service) in services.service_entries().unwrap_or_default() {
             let mounts = service.get("volumes").and_then(|volumes| volumes.items().ok());
             let mounts = mounts.unwrap_or_default();
             for mount in &mounts {
@@ -91,7 +91,7 @@ impl DataDirs {
             let volume = volume_name(&path, objects);
             let exists = objects.has_volume(&volume);
             if exists || dirs.find(&path).is_none() {
-                dirs.0.insert(path, BackingVolume { volume, exists });
+                dirs.0.insert(path, BackingVolume { volume, volume_exists: exists });
             }
         }
         dirs
@@ -106,8 +106,12 @@ impl DataDirs {
                 outer if outer == path => "",
                 outer => path.strip_prefix(outer)?.strip_prefix('/')?,
             };
-            let BackingVolume { volume, exists } = backing;
-            Some(DataDir { volume: volume.clone(), subpath: subpath.to_owned(), exists: *exists })
+            let BackingVolume { volume, volume_exists: exists } = backing;
+            Some(DataDir {
+                volume: volume.clone(),
+                subpath: subpath.to_owned(),
+                volume_exists: *exists,
+            })
         })
     }
 
@@ -126,8 +130,11 @@ impl DataDirs {
 }
 
 /// Returns the volume names of the outermost local directories that exist and are mounted writable.
-pub fn writable_volumes(services: &YamlField<'_>, objects: &StackObjects<'_>) -> BTreeSet<String> {
-    let services = services.services().unwrap_or_default();
+pub fn writable_dir_volume_names(
+    services: &YamlField<'_>,
+    objects: &StackObjects<'_>,
+) -> BTreeSet<String> {
+    let services = services.service_entries().unwrap_or_default();
     let mounts = services.iter().filter_map(|(_, service)| service.get("volumes")?.items().ok());
     let writable_dir = |mount: YamlField<'_>| {
         let text = |key| mount.get(key)?.text().ok();
@@ -135,7 +142,7 @@ pub fn writable_volumes(services: &YamlField<'_>, objects: &StackObjects<'_>) ->
         let is_read_only =
             mount.get("read_only").is_some_and(|field| field.parse_bool().unwrap_or(false))
                 || is_read_only_target(text("target")?);
-        let is_local_dir = !path.starts_with('/') && Path::new(&objects.path(&path)).is_dir();
+        let is_local_dir = !path.starts_with('/') && Path::new(&objects.local_path(&path)).is_dir();
         (is_local_dir && !is_read_only).then(|| normalize(&path))
     };
     let paths: BTreeSet<String> = mounts.flatten().filter_map(writable_dir).collect();
@@ -147,12 +154,12 @@ pub fn writable_volumes(services: &YamlField<'_>, objects: &StackObjects<'_>) ->
 
 /// Returns the name of the volume for a local directory or a single file.
 pub fn volume_name(path: &str, objects: &StackObjects<'_>) -> String {
-    objects.scoped_name(&volume_key(&normalize(path)))
+    objects.scoped_name(&volume_name_suffix(&normalize(path)))
 }
 
 /// Returns the suffix of the volume name for a directory. The suffix is stable, differs for each directory, and cannot
 /// collide with a declared volume.
-fn volume_key(path: &str) -> String {
+fn volume_name_suffix(path: &str) -> String {
     const MAX_KEY_LEN: usize = 30;
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
     let key = path.replace('/', ".");
@@ -219,11 +226,11 @@ mod tests {
 
     #[test]
     fn volume_keys_are_unique_and_valid() {
-        assert_eq!(volume_key("data"), ".data");
-        assert_eq!(volume_key("docker/data"), ".docker.data");
+        assert_eq!(volume_name_suffix("data"), ".data");
+        assert_eq!(volume_name_suffix("docker/data"), ".docker.data");
         let paths = ["a.b", "a/b", "a-b", "", "../a", "~/a", "a b", "data_", &"long/".repeat(20)];
         let keys: std::collections::BTreeSet<String> =
-            paths.iter().map(|path| volume_key(path)).collect();
+            paths.iter().map(|path| volume_name_suffix(path)).collect();
         assert_eq!(keys.len(), paths.len(), "{keys:?}");
         for key in keys {
             let checked = cluster_model::validate::name("", &format!("shop_{key}"));

@@ -48,7 +48,7 @@ pub fn read(field: &YamlField<'_>, member: &mut StackService) -> Result<(), Comp
                 member.has_replicas = true;
             }
             "labels" => {
-                let labels = field.pairs()?.into_iter();
+                let labels = field.string_pairs()?.into_iter();
                 spec.labels.extend(labels.map(|(key, value)| (key, value.unwrap_or_default())));
             }
             "placement" => read_placement(&field, member)?,
@@ -127,10 +127,10 @@ fn read_resources(field: &YamlField<'_>, task: &mut pb::TaskSpec) -> Result<(), 
                     container.options.get_or_insert_default().pids_limit = Some(field.parse(pids)?);
                 }
                 ("limits", "cpus" | "memory") => {
-                    read_amount(key, &field, task.limits.get_or_insert_default())?
+                    read_cpu_or_memory(key, &field, task.limits.get_or_insert_default())?
                 }
                 ("reservations", "cpus" | "memory") => {
-                    read_amount(key, &field, task.reservations.get_or_insert_default())?;
+                    read_cpu_or_memory(key, &field, task.reservations.get_or_insert_default())?;
                 }
                 ("reservations", "generic_resources") => read_generic_resources(&field, task)?,
                 // The `gpus` module handles device reservations.
@@ -143,7 +143,7 @@ fn read_resources(field: &YamlField<'_>, task: &mut pb::TaskSpec) -> Result<(), 
 }
 
 /// Parses a CPU or memory amount into `resources`. Zero means no limit.
-pub fn read_amount(
+pub fn read_cpu_or_memory(
     key: &str,
     field: &YamlField<'_>,
     resources: &mut pb::Resources,

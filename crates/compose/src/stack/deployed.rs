@@ -1,7 +1,7 @@
 //! Compares a stack's services with their deployed versions.
 //!
-//! Releases interpret some keys differently. A deployed service keeps the interpretation that it was deployed with, so
-//! that deploying the same file again changes nothing.
+//! Different releases of `clusterctl` interpret some Compose keys differently. A deployed service keeps the
+//! interpretation that it was deployed with, so that deploying the same file again changes nothing.
 
 use cluster_pb::types::v1 as pb;
 
@@ -10,8 +10,8 @@ use super::StackService;
 /// Marks a service that follows the rules of 0.3.0: Traefik labels create routes, and a socket mount creates a Docker
 /// socket.
 ///
-/// 0.2.0 ignored both, and no release before 0.4.0 wrote this label. Without the label, a mount that 0.2.0 ignored
-/// cannot be distinguished from a mount that was just added to the file.
+/// Release 0.2.0 ignored both, and no release before 0.4.0 wrote this label. If a deployed service lacks the label, a
+/// socket mount in the file may be either new or one that 0.2.0 ignored.
 pub const COMPOSE_RULES_LABEL: &str = "cluster.compose-rules";
 const COMPOSE_RULES_VERSION: &str = "0.3";
 
@@ -44,7 +44,7 @@ pub fn may_have_ignored_socket(services: &[pb::Service], name: &str) -> bool {
 }
 
 /// Returns whether 0.2.0 may have deployed the service and ignored the Traefik labels in `spec`.
-pub fn may_have_ignored_labels(services: &[pb::Service], spec: &pb::ServiceSpec) -> bool {
+pub fn may_have_ignored_traefik(services: &[pb::Service], spec: &pb::ServiceSpec) -> bool {
     let labels = traefik_labels(spec);
     !labels.is_empty()
         && find_legacy(services, &spec.name).is_some_and(|service| {
@@ -53,12 +53,12 @@ pub fn may_have_ignored_labels(services: &[pb::Service], spec: &pb::ServiceSpec)
         })
 }
 
-/// Adds [`COMPOSE_RULES_LABEL`], unless the service relies on the rules of 0.2.0. With the label, the next deploy of
-/// the same file would apply the Traefik labels or the socket mount that were ignored so far.
+/// Adds [`COMPOSE_RULES_LABEL`], unless the service has Traefik labels or a socket mount that 0.2.0 may have ignored.
+/// If such a service got the label, the next deploy of the unchanged file would start to apply them.
 ///
 /// A job gets no label. A client of 0.3.0 would remove it, and that change would run the job again.
 pub fn add_rules_label(member: &mut StackService, services: &[pb::Service], mounts_socket: bool) {
-    let keeps_old_rules = may_have_ignored_labels(services, &member.spec)
+    let keeps_old_rules = may_have_ignored_traefik(services, &member.spec)
         || (mounts_socket && may_have_ignored_socket(services, &member.spec.name));
     if !keeps_old_rules && !member.is_job() {
         member.spec.labels.insert(COMPOSE_RULES_LABEL.to_owned(), COMPOSE_RULES_VERSION.to_owned());

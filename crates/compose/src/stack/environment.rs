@@ -39,9 +39,10 @@ pub fn read_env_files(
             raw_variables(&text).for_each(|line| upsert_variable(&mut container.env, line));
             continue;
         }
-        let lookup = |name: &str| objects.variable(name).or_else(|| service_env.get(name)?.clone());
+        let lookup =
+            |name: &str| objects.env_variable(name).or_else(|| service_env.get(name)?.clone());
         for (key, value) in parse_pairs(&text, &path, &lookup, notices)? {
-            if let Some(value) = value.or_else(|| objects.variable(&key)) {
+            if let Some(value) = value.or_else(|| objects.env_variable(&key)) {
                 upsert_variable(&mut container.env, format!("{key}={value}"));
             }
         }
@@ -90,7 +91,7 @@ fn parse_pairs(
     let location = |line| SourceLocation { file: path.text().unwrap_or_default().into(), line };
     let parsed = read_env_file(text, lookup)
         .map_err(|(line, error)| ComposeError::new(location(line), error))?;
-    for (line, name) in parsed.unset {
+    for (line, name) in parsed.unset_variables {
         let unset = UnsetVariable {
             name,
             location: location(line),
@@ -121,7 +122,7 @@ pub fn read_environment(
             continue;
         }
         // A key without a value is inherited from this host's environment or else unset, even if an env file sets it.
-        let Some(value) = field.canonical_text()?.or_else(|| objects.variable(key)) else {
+        let Some(value) = field.canonical_text()?.or_else(|| objects.env_variable(key)) else {
             container.env.retain(|pair| key_of(pair) != key);
             notices
                 .push(field.notice(
@@ -132,7 +133,8 @@ pub fn read_environment(
         if let YamlValue::Plain(literal) = &field.node.value
             && *literal != value
         {
-            // 0.2.0 passed unquoted values verbatim. Redeploying the same file must not change a password.
+            // Release 0.2.0 passed unquoted values verbatim, so `0123` stayed `0123` instead of becoming `83`. A
+            // deployed service keeps such a value, because it may be a password.
             let pair = format!("{key}={literal}");
             if objects.deployed_env(service).contains(&pair) {
                 notices.push(field.notice(format!(

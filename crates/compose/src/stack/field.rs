@@ -90,7 +90,7 @@ impl<'a> YamlField<'a> {
         }
     }
 
-    pub fn texts(&self) -> Result<Vec<String>, ComposeError> {
+    pub fn string_items(&self) -> Result<Vec<String>, ComposeError> {
         self.items()?.iter().map(|item| item.text().map(str::to_owned)).collect()
     }
 
@@ -126,7 +126,7 @@ impl<'a> YamlField<'a> {
 
     /// Returns the services in a `services` section. An `x-` key is a service only if it has `image` or `build`;
     /// otherwise it is a fragment for other services to reuse.
-    pub fn services(&self) -> Result<Vec<(&'a str, YamlField<'a>)>, ComposeError> {
+    pub fn service_entries(&self) -> Result<Vec<(&'a str, YamlField<'a>)>, ComposeError> {
         let has_image = |field: &YamlField<'_>| field.get("image").or(field.get("build")).is_some();
         let mut services = self.all_entries()?;
         services.retain(|(key, field)| !key.starts_with("x-") || has_image(field));
@@ -140,7 +140,7 @@ impl<'a> YamlField<'a> {
     }
 
     /// Returns the keys and string values of a map. A key without a value has `None`.
-    pub fn pairs(&self) -> Result<Vec<(String, Option<String>)>, ComposeError> {
+    pub fn string_pairs(&self) -> Result<Vec<(String, Option<String>)>, ComposeError> {
         let entries = self.all_entries()?.into_iter();
         entries.map(|(key, field)| Ok((key.to_owned(), field.canonical_text()?))).collect()
     }

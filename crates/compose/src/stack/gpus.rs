@@ -1,5 +1,5 @@
-//! Converts GPU requests to the CDI devices that nodes provide. Compose has three forms: `gpus`, device reservations
-//! and `runtime: nvidia`.
+//! Converts GPU requests to the CDI (Container Device Interface) devices that nodes provide. Compose has three forms of
+//! request: `gpus`, device reservations and `runtime: nvidia`.
 
 use std::collections::BTreeSet;
 
@@ -52,18 +52,18 @@ fn parse_request(
     notices: &mut Vec<StackNotice>,
 ) -> Result<Vec<String>, ComposeError> {
     if field.node.map().is_none() {
-        return first_devices(field);
+        return devices_for_count(field);
     }
     let driver = field.get("driver").map(|driver| driver.text()).transpose()?.unwrap_or_default();
-    let ids = field.get("device_ids").map(|ids| ids.texts()).transpose()?;
-    let capabilities = field.get("capabilities").map(|list| list.texts()).transpose()?;
+    let ids = field.get("device_ids").map(|ids| ids.string_items()).transpose()?;
+    let capabilities = field.get("capabilities").map(|list| list.string_items()).transpose()?;
     let is_gpu =
         capabilities.is_none_or(|list| list.iter().any(|name| name == "gpu" || name == "nvidia"));
     match (driver, ids) {
         ("cdi", Some(names)) => Ok(names),
         ("" | "nvidia", Some(ids)) if is_gpu => Ok(ids.iter().map(|id| cdi_name(id)).collect()),
         ("" | "nvidia", None) if is_gpu => match field.get("count") {
-            Some(count) => first_devices(&count),
+            Some(count) => devices_for_count(&count),
             None => Ok(vec![cdi_name("all")]),
         },
         _ => {
@@ -73,8 +73,9 @@ fn parse_request(
     }
 }
 
-/// Returns the first `count` devices. Services share the devices, as on a single host.
-fn first_devices(count: &YamlField<'_>) -> Result<Vec<String>, ComposeError> {
+/// Returns the GPUs with the indexes 0 to `count - 1`. They are not reserved exclusively: services share them, as on a
+/// single host.
+fn devices_for_count(count: &YamlField<'_>) -> Result<Vec<String>, ComposeError> {
     match count.text()? {
         "all" | "-1" => Ok(vec![cdi_name("all")]),
         text => match parse_digits::<u32>(text).filter(|count| *count <= 64) {
@@ -87,7 +88,8 @@ fn first_devices(count: &YamlField<'_>) -> Result<Vec<String>, ComposeError> {
 /// Returns the devices in `NVIDIA_VISIBLE_DEVICES`, which images for the NVIDIA runtime use.
 fn visible_devices(service: &YamlField<'_>) -> Vec<String> {
     const VARIABLE: &str = "NVIDIA_VISIBLE_DEVICES";
-    let pairs = service.get("environment").and_then(|field| field.pairs().ok()).unwrap_or_default();
+    let pairs =
+        service.get("environment").and_then(|field| field.string_pairs().ok()).unwrap_or_default();
     let requested = pairs.into_iter().find_map(|(key, value)| value.filter(|_| key == VARIABLE));
     match requested.as_deref() {
         None | Some("all") => vec![cdi_name("all")],

@@ -72,7 +72,7 @@ fn parse_test(field: &YamlField<'_>) -> Result<HealthTest, ComposeError> {
             line => shell(line.to_owned()),
         });
     }
-    let words = field.texts()?;
+    let words = field.string_items()?;
     match words.split_first() {
         None => Ok(HealthTest::ImageDefault),
         Some((first, _)) if first == "NONE" => Ok(HealthTest::Disabled),

@@ -8,7 +8,8 @@ use cluster_pb::types::v1::restart_policy::Condition;
 use super::field::YamlField;
 use super::{StackNotice, StackService, deploy};
 
-/// Marks jobs and sets the default restart policies. `members` must have the same order as `selected`.
+/// Marks jobs and sets the default restart policies. `selected` has the key and YAML definition of each enabled
+/// service, and `members` has the parsed services in the same order.
 pub fn apply_exit_policies(
     selected: &[(&str, YamlField<'_>)],
     members: &mut [StackService],
@@ -24,16 +25,18 @@ pub fn apply_exit_policies(
         let is_job = member.is_job();
         // A service with no replicas waits to be scaled up, as with swarm-cronjob. It cannot be a job, which runs at
         // least once.
-        let is_idle = member.spec.replicas == 0 && !member.is_global();
+        let is_scaled_to_zero = member.spec.replicas == 0 && !member.is_global();
         let restart = member.spec.task.get_or_insert_default().restart.get_or_insert_default();
         match restart.condition() {
             Condition::OnFailure => {}
             // Jobs are not restarted after they complete.
             _ if is_job => restart.condition = Condition::None.into(),
             // A service that is never restarted is a job, unless it is a server, such as a test database.
-            Condition::None if !is_server && !is_idle => deploy::convert_to_job(&mut member.spec),
-            // The file was written for a single host, where a successful exit is final. Swarm would restart the task
-            // forever.
+            Condition::None if !is_server && !is_scaled_to_zero => {
+                deploy::convert_to_job(&mut member.spec)
+            }
+            // A service without `deploy` was written for a single host, where a successful exit is final. So it is
+            // restarted only on failure, whereas Swarm's default would restart it forever.
             Condition::Unspecified if field.get("deploy").is_none() => {
                 restart.condition = Condition::OnFailure.into();
             }

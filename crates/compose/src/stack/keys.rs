@@ -67,7 +67,7 @@ const SANDBOX_KEYS: [(&str, &[&str]); 2] = [
 ];
 
 /// Values of `runtime` that select another implementation of ordinary containers. They are accepted with a notice.
-const OTHER_RUNTIMES: [&str; 4] =
+const RUNC_ALTERNATIVES: [&str; 4] =
     ["crun", "youki", "io.containerd.runc.v1", "io.containerd.runtime.v1.linux"];
 
 /// The supported keys, in addition to the keys in [`OPTIONS`].
@@ -124,7 +124,7 @@ pub fn check(key: &str, field: &YamlField<'_>) -> Result<(), ComposeError> {
     }
     if let Some((_, ordinary)) = SANDBOX_KEYS.iter().find(|(name, _)| *name == key) {
         let value = field.text()?;
-        if !ordinary.contains(&value) && !is_other_runtime(key, field) {
+        if !ordinary.contains(&value) && !is_runc_alternative(key, field) {
             return Err(field.error(format!(
                 "`{value}` is not supported; remove `{key}` to run the service as an ordinary container, \
                  without an additional sandbox"
@@ -137,18 +137,19 @@ pub fn check(key: &str, field: &YamlField<'_>) -> Result<(), ComposeError> {
     if all_keys.contains(&key) { Ok(()) } else { Err(unknown_key(field, &all_keys)) }
 }
 
-fn is_other_runtime(key: &str, field: &YamlField<'_>) -> bool {
-    key == "runtime" && field.text().is_ok_and(|text| OTHER_RUNTIMES.contains(&text))
+fn is_runc_alternative(key: &str, field: &YamlField<'_>) -> bool {
+    key == "runtime" && field.text().is_ok_and(|text| RUNC_ALTERNATIVES.contains(&text))
 }
 
 /// Adds the notice for an ignored key.
-pub fn ignore(key: &str, field: &YamlField<'_>, notices: &mut Vec<StackNotice>) {
-    // Every container has private namespaces anyway, except for the user namespace.
+pub fn report_ignored(key: &str, field: &YamlField<'_>, notices: &mut Vec<StackNotice>) {
+    // Every container has private namespaces anyway, so requesting one needs no notice. The exception is the user
+    // namespace.
     let is_private = field.text().is_ok_and(|text| ["private", "shareable"].contains(&text));
     if is_private && key != "userns_mode" {
         return;
     }
-    if is_other_runtime(key, field) {
+    if is_runc_alternative(key, field) {
         notices.push(field.notice("not honoured: the node's own runtime is used"));
     }
     let message =

@@ -43,13 +43,13 @@ impl LocalFile {
 }
 
 /// Returns whether only the owner may read a file with this mode.
-pub fn is_private(mode: u32) -> bool {
+pub fn is_owner_only(mode: u32) -> bool {
     mode & 0o044 == 0
 }
 
 /// Files that keep an empty directory in a repository, or that desktop systems create. They are skipped, because
 /// databases refuse to initialize a directory that is not empty.
-const PLACEHOLDERS: [&str; 6] =
+const PLACEHOLDER_FILES: [&str; 6] =
     [".gitkeep", ".keep", ".gitignore", ".placeholder", ".DS_Store", "Thumbs.db"];
 
 /// Returns whether a missing path was probably meant as a file: it has an extension, other than the `.d` of `conf.d`.
@@ -134,7 +134,7 @@ fn collect_files(
             collect_files(&entry.path(), &format!("{path}/"), hidden, files)?;
         } else if metadata.is_file()
             // Placeholders in subdirectories are kept, because they create the directories that applications expect.
-            && (depth > 0 || !PLACEHOLDERS.iter().any(|other| name == *other))
+            && (depth > 0 || !PLACEHOLDER_FILES.iter().any(|other| name == *other))
         {
             files.push(read_file(&entry.path(), path)?);
         }
@@ -142,7 +142,7 @@ fn collect_files(
     Ok(())
 }
 
-/// Reads a file, up to one byte more than `MAX_TOTAL_BYTES`.
+/// Reads a file, up to one byte more than `MAX_TOTAL_BYTES`, so that the caller can detect an oversized file.
 fn read_file(file: &Path, path: String) -> io::Result<LocalFile> {
     let opened = fs::File::open(file)?;
     let metadata = opened.metadata()?;

@@ -75,7 +75,7 @@ pub fn read(
                 container.mounts.push(volume_mount(service, entry.mount, item, objects, notices)?)
             }
             MountKind::DockerSocket => {
-                objects.socket_users.insert(service.to_owned());
+                objects.docker_socket_users.insert(service.to_owned());
                 notices.push(item.notice(add_docker_socket(
                     service,
                     entry.mount,
@@ -219,11 +219,12 @@ fn volume_mount(
 ) -> Result<pb::Mount, ComposeError> {
     let (source, volume) = match mount.source.as_str() {
         "" => {
-            // An anonymous volume. The two dots prevent a collision with other volume names.
+            // An anonymous volume is named `STACK_SERVICE..TARGET`. The two dots prevent a collision with other volume
+            // names.
             let name = objects.scoped_name(&format!("{service}..{}", slug(&mount.target)));
             (name, Some(objects.default_volume_spec()))
         }
-        key => objects.use_volume(key, item, notices)?,
+        key => objects.register_volume(key, item, notices)?,
     };
     Ok(pb::Mount { kind: Kind::Volume.into(), source, volume, ..mount })
 }
@@ -239,8 +240,11 @@ fn is_system_path(source: &str) -> bool {
     SYSTEM_PATHS.contains(&source)
 }
 
-/// Returns whether a container is a database server. The command is checked as well as the image, because clients use
-/// the same image. Docker preserves the image's anonymous volumes when it restarts a container.
+/// Returns whether a container is a database server. The command is checked as well as the image, because database
+/// clients use the same image.
+///
+/// The caller warns if such a container has no volume: Docker preserves the image's anonymous volumes when it restarts
+/// a container, but here each new task starts with an empty database.
 pub fn is_database_server(container: &pb::ContainerSpec) -> bool {
     const SERVER_BINARIES: [&str; 4] = ["mariadbd", "mongod", "mysqld", "postgres"];
     const DATABASE_IMAGES: [&str; 14] = [

@@ -12,15 +12,16 @@ pub fn read(
     objects: &mut StackObjects<'_>,
     notices: &mut Vec<StackNotice>,
 ) -> Result<Vec<pb::NetworkAttachment>, ComposeError> {
-    let attach_only =
+    let single_attachment =
         |name: &str| vec![pb::NetworkAttachment { network: name.to_owned(), ..Default::default() }];
     if let Some(mode) = service.get("network_mode") {
         match mode.text()? {
-            reserved @ ("host" | "none") => return Ok(attach_only(reserved)),
+            reserved @ ("host" | "none") => return Ok(single_attachment(reserved)),
             "" | "bridge" | "default" => {}
-            // The owner of the shared network is resolved after all services are parsed.
+            // This service joins the network namespace of another service. `relations` resolves that reference after
+            // all services are parsed.
             shared if shared.starts_with("service:") || shared.starts_with("container:") => {
-                return Ok(attach_only(shared));
+                return Ok(single_attachment(shared));
             }
             other => {
                 return Err(mode.error(format!(
@@ -33,19 +34,19 @@ pub fn read(
         service.get("networks").map(|field| field.all_entries()).transpose()?.unwrap_or_default();
     let extra_aliases = container_aliases(service, notices)?;
     if listed.is_empty() {
-        let mut attachments = attach_only(&objects.use_network("default", service)?);
+        let mut attachments = single_attachment(&objects.register_network("default", service)?);
         attachments[0].aliases.extend(extra_aliases);
         return Ok(attachments);
     }
     let mut attachments = Vec::new();
     for (key, field) in listed {
         let mut attachment = pb::NetworkAttachment {
-            network: objects.use_network(key, &field)?,
+            network: objects.register_network(key, &field)?,
             ..Default::default()
         };
         for (key, field) in field.entries()? {
             match key {
-                "aliases" => attachment.aliases = field.texts()?,
+                "aliases" => attachment.aliases = field.string_items()?,
                 "use_service_name_alias" if field.parse_bool()? => {}
                 "priority"
                 | "gw_priority"

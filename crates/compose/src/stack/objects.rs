@@ -35,12 +35,12 @@ pub struct StackObjects<'a> {
     externals: Vec<ExternalObject>,
     /// The names of the secrets and configs that were created from local files, by kind and path.
     uploaded: BTreeMap<(FileKind, String), String>,
-    missing: Vec<ComposeError>,
+    missing_prerequisites: Vec<ComposeError>,
     data_dirs: DataDirs,
     /// The data protection settings from `driver_opts`, by volume name.
-    pub protection: BTreeMap<String, ProtectionChange>,
+    pub volume_protection: BTreeMap<String, ProtectionChange>,
     /// The keys of the services that mount the Docker socket in the file, even if the mount is omitted.
-    pub socket_users: BTreeSet<String>,
+    pub docker_socket_users: BTreeSet<String>,
 }
 
 /// The networks, files and external objects that services use.
@@ -56,10 +56,10 @@ impl<'a> StackObjects<'a> {
             file_names: BTreeSet::new(),
             externals: Vec::new(),
             uploaded: BTreeMap::new(),
-            missing: Vec::new(),
+            missing_prerequisites: Vec::new(),
             data_dirs: DataDirs::default(),
-            protection: BTreeMap::new(),
-            socket_users: BTreeSet::new(),
+            volume_protection: BTreeMap::new(),
+            docker_socket_users: BTreeSet::new(),
         };
         if let Some(services) = top_level.get("services") {
             objects.data_dirs = DataDirs::from_services(&services, &objects);
@@ -67,14 +67,14 @@ impl<'a> StackObjects<'a> {
         objects
     }
 
-    pub fn variable(&self, name: &str) -> Option<String> {
-        (self.context.variables)(name)
+    pub fn env_variable(&self, name: &str) -> Option<String> {
+        (self.context.lookup_variable)(name)
     }
 
     /// Records a prerequisite that is missing on this host, such as a file. Parsing continues, so that the rest of the
     /// stack can be inspected.
     pub fn record_missing(&mut self, error: ComposeError) {
-        self.missing.push(error);
+        self.missing_prerequisites.push(error);
     }
 
     /// Returns the volume and subpath of a local directory, if it is a data directory.
@@ -89,12 +89,12 @@ impl<'a> StackObjects<'a> {
 
     /// Returns whether the volume is known to exist in the cluster.
     pub fn has_volume(&self, name: &str) -> bool {
-        self.context.volumes.contains(name)
+        self.context.existing_volumes.contains(name)
     }
 
     /// Returns the `KEY=VALUE` pairs of the deployed service with this key. Empty if the service is not known to exist.
     pub fn deployed_env(&self, key: &str) -> &[String] {
-        let service = deployed::find(self.context.services, &self.service_name(key));
+        let service = deployed::find(self.context.deployed_services, &self.service_name(key));
         let container = service.and_then(deployed::container);
         container.map(|container| container.env.as_slice()).unwrap_or_default()
     }
@@ -106,7 +106,10 @@ impl<'a> StackObjects<'a> {
         let scope =
             declared.and_then(|field| field.get("deploy")?.get("labels")?.get(DOCKER_API_LABEL));
         scope.is_none()
-            && deployed::may_have_ignored_socket(self.context.services, &self.service_name(key))
+            && deployed::may_have_ignored_socket(
+                self.context.deployed_services,
+                &self.service_name(key),
+            )
     }
 
     /// Makes a path relative if it is inside the Compose file's directory: `$PWD/data` becomes `./data`.
@@ -120,23 +123,23 @@ impl<'a> StackObjects<'a> {
     }
 
     pub fn take_missing(&mut self) -> Vec<ComposeError> {
-        std::mem::take(&mut self.missing)
+        std::mem::take(&mut self.missing_prerequisites)
     }
 
     pub fn allows_writable_secrets(&self) -> bool {
         self.context.allows_writable_secrets
     }
 
-    pub fn builds(&self) -> bool {
-        self.context.builds
+    pub fn builds_images(&self) -> bool {
+        self.context.builds_images
     }
 
     /// Resolves a path in the Compose file to a path on this host. URLs are returned unchanged.
-    pub fn path(&self, path: &str) -> String {
+    pub fn local_path(&self, path: &str) -> String {
         if path.contains("://") || path.starts_with("git@") {
             path.to_owned()
         } else {
-            local_files::resolve_path(self.context.dir, path, self.variable("HOME"))
+            local_files::resolve_path(self.context.dir, path, self.env_variable("HOME"))
                 .display()
                 .to_string()
         }
@@ -165,7 +168,8 @@ impl<'a> StackObjects<'a> {
         format!("{}_{key}", self.context.name)
     }
 
-    /// Returns the cluster name of any other object. A name that is too long is truncated and ends with a checksum.
+    /// Returns the cluster name of a network, volume, secret or config. A name that is too long is truncated and ends
+    /// with a checksum.
     pub fn scoped_name(&self, key: &str) -> String {
         let name = self.service_name(key);
         if name.len() > MAX_NAME_LEN && name.is_ascii() {
@@ -221,7 +225,7 @@ impl<'a> StackObjects<'a> {
     }
 
     /// Registers a declared secret or config, and returns its name in the cluster.
-    pub fn use_file(
+    pub fn register_file(
         &mut self,
         kind: FileKind,
         key: &str,
@@ -249,7 +253,7 @@ impl<'a> StackObjects<'a> {
                 "content" => content = Some(field.text()?.as_bytes().to_vec()),
                 "environment" => {
                     let variable = field.text()?;
-                    let value = self.variable(variable);
+                    let value = self.env_variable(variable);
                     let value = value
                         .ok_or_else(|| field.error(format!("variable {variable} is not set")))?;
                     content = Some(value.into_bytes());
@@ -283,7 +287,13 @@ impl<'a> StackObjects<'a> {
         template &= kind == FileKind::Config || content.windows(2).any(|pair| pair == b"{{");
         let location = declared.node.location.clone();
         self.file_names.insert((kind, name.clone()));
-        self.files.push(StoredFile { kind, name: name.clone(), content, template, location });
+        self.files.push(StoredFile {
+            kind,
+            name: name.clone(),
+            content,
+            is_template: template,
+            location,
+        });
         Ok(name)
     }
 
@@ -321,7 +331,7 @@ impl<'a> StackObjects<'a> {
         hidden: &[String],
         field: &YamlField<'_>,
     ) -> Result<LocalEntry, ComposeError> {
-        let resolved = local_files::resolve_path(self.context.dir, path, self.variable("HOME"));
+        let resolved = local_files::resolve_path(self.context.dir, path, self.env_variable("HOME"));
         local_files::read_entry(&resolved, hidden).map_err(|error| field.error(error))
     }
 
@@ -330,11 +340,11 @@ impl<'a> StackObjects<'a> {
     pub fn is_deployed_as_private_config(&self, path: &str) -> bool {
         let uploaded = self.uploaded.get(&(FileKind::Config, path.to_owned())).cloned();
         let name = uploaded.unwrap_or_else(|| self.unused_name(path, &["configs"]));
-        let options = self.context.services.iter().filter_map(deployed::options);
+        let options = self.context.deployed_services.iter().filter_map(deployed::options);
         options.flat_map(|options| &options.files).any(|file_use| {
             file_use.kind() == pb::FileKind::Config
                 && file_use.name == name
-                && file_use.mode.is_some_and(local_files::is_private)
+                && file_use.mode.is_some_and(local_files::is_owner_only)
         })
     }
 
@@ -350,7 +360,8 @@ impl<'a> StackObjects<'a> {
         if let Some(name) = self.uploaded.get(&(kind, path.to_owned())) {
             return name.clone();
         }
-        // Read-only secrets keep the names that earlier releases gave them.
+        // Only a writable secret also avoids the names of declared secrets. Earlier releases did not avoid them, and
+        // read-only secrets must keep the names that these releases gave them.
         let name = if kind == FileKind::Secret && writable {
             self.unused_name(path, &["configs", "secrets"])
         } else {
@@ -361,7 +372,7 @@ impl<'a> StackObjects<'a> {
             kind,
             name: name.clone(),
             content: ensure_non_empty(content),
-            template: false,
+            is_template: false,
             location,
         };
         self.files.push(file);
@@ -392,7 +403,10 @@ impl<'a> StackObjects<'a> {
         self.scoped_name(&key.unwrap_or(path))
     }
 
-    pub fn into_used(self, notices: &mut Vec<StackNotice>) -> Result<UsedObjects, ComposeError> {
+    pub fn into_used_objects(
+        self,
+        notices: &mut Vec<StackNotice>,
+    ) -> Result<UsedObjects, ComposeError> {
         let networks = self.networks.iter().map(|key| self.network_request(key, notices));
         let networks = networks.collect::<Result<_, _>>()?;
         Ok((networks, self.files, self.externals))

@@ -35,10 +35,11 @@ pub fn sort_by_dependency(members: Vec<StackService>) -> Result<Vec<StackService
     Err(ComposeError::new(first.location.clone(), message))
 }
 
-/// Records the dependencies in labels, because `stack rm` has no Compose file. `ordered` is the result of
-/// [`sort_by_dependency`].
+/// Records each service's dependencies in a label. `stack rm` needs them to stop the services in order, but has no
+/// Compose file. `ordered` is the result of [`sort_by_dependency`].
 ///
-/// A job gets no label, because any change of its spec may run it again. Its dependents inherit its dependencies.
+/// A job gets no label, because any change of its spec may run it again. A service that depends on a job lists the
+/// job's dependencies instead.
 pub fn label_dependencies(ordered: &mut [StackService]) {
     // Maps each service key to the service names that a dependency on it resolves to.
     let mut resolved: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -59,7 +60,7 @@ pub fn label_dependencies(ordered: &mut [StackService]) {
 }
 
 /// Divides items into groups that stop one after another, dependents first. The items of one group can stop concurrently.
-pub fn stop_groups<'a: 'b, 'b, T>(
+pub fn group_by_stop_order<'a: 'b, 'b, T>(
     mut remaining: Vec<&'a T>,
     name: impl Fn(&'b T) -> &'b str,
     dependencies: impl Fn(&'b T) -> Vec<&'b str>,

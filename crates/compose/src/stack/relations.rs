@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster_input::quote::shortened;
+use cluster_input::quote::truncate_with_ellipsis;
 use cluster_pb::types::v1 as pb;
 
 use super::field::YamlField;
@@ -69,7 +69,7 @@ pub fn resolve_references(
     Ok(())
 }
 
-/// Returns the error for a reference to the service `name`, which is not selected.
+/// Returns the error for a reference to the service `name`, which is either undefined or disabled by its profiles.
 fn absent_service_error(
     reference: &YamlField<'_>,
     name: &str,
@@ -83,15 +83,16 @@ fn absent_service_error(
 
 /// Explains why no selected service has this name.
 fn absence_reason(name: &str, services: &YamlField<'_>) -> String {
-    let defined = services.services().unwrap_or_default();
+    let defined = services.service_entries().unwrap_or_default();
     let Some((_, field)) = defined.iter().find(|(key, _)| *key == name) else {
         let keys: Vec<&str> = defined.iter().map(|(key, _)| *key).collect();
         return format!(
             "there is no service `{name}`; the file has {}",
-            shortened(&keys.join(", "), MAX_SERVICE_LIST_LEN)
+            truncate_with_ellipsis(&keys.join(", "), MAX_SERVICE_LIST_LEN)
         );
     };
-    let profiles = field.get("profiles").and_then(|value| value.texts().ok()).unwrap_or_default();
+    let profiles =
+        field.get("profiles").and_then(|value| value.string_items().ok()).unwrap_or_default();
     let flags: Vec<String> =
         profiles.iter().map(|profile| format!("--profile {profile}")).collect();
     format!("service `{name}` is left out for its profile; {} adds it", flags.join(" or "))
@@ -108,7 +109,8 @@ fn share_network(
 ) -> Result<(), ComposeError> {
     let text = mode.text()?;
     let Some(mut owner) = network_owner(text, selected) else { return Ok(()) };
-    // The owner may in turn use the network of a third service.
+    // The owner is the service whose network namespace is shared. It may in turn use the namespace of a third service,
+    // so follow the chain to its end.
     let mut seen = vec![key];
     while let Some((_, next)) = selected.iter().find(|(candidate, _)| *candidate == owner)
         && let Some(next) = next.get("network_mode")

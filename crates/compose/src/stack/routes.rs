@@ -88,7 +88,7 @@ pub fn check(service: &YamlField<'_>, member: &StackService) -> Result<(), Compo
 
 /// Validates the routing as managers do, and returns the invalid field and the error message.
 pub fn validation_error(spec: &pb::ServiceSpec, routing: &pb::Routing) -> Option<(String, String)> {
-    // A spec that only a later release can decode is left to that release's managers to validate.
+    // If this release cannot decode the spec, skip the validation. A newer manager that can decode it will validate it.
     let spec = service_spec_from_pb(spec.clone()).ok()?;
     let routing = routing_from_pb(routing.clone()).ok()?;
     validate::routing(&spec, &routing).err().map(|invalid| (invalid.field, invalid.problem))
@@ -97,32 +97,32 @@ pub fn validation_error(spec: &pb::ServiceSpec, routing: &pb::Routing) -> Option
 /// A service's use of ports 80 and 443: it either publishes one of them or has routes.
 #[derive(Clone, Copy)]
 pub struct WebPortUsage<'a> {
-    pub port: Option<u32>,
+    pub published_port: Option<u32>,
     pub routes: &'a [pb::Route],
 }
 
 impl<'a> WebPortUsage<'a> {
-    pub fn from_member(member: &'a StackService) -> Self {
-        Self { port: web_port(&member.spec), routes: &member.routing.routes }
+    pub fn from_stack_service(member: &'a StackService) -> Self {
+        Self { published_port: web_port(&member.spec), routes: &member.routing.routes }
     }
 
-    pub fn from_service(service: &'a pb::Service) -> Self {
+    pub fn from_deployed_service(service: &'a pb::Service) -> Self {
         Self {
-            port: service.spec.as_ref().and_then(web_port),
+            published_port: service.spec.as_ref().and_then(web_port),
             routes: service.routing.as_ref().map_or(&[], |routing| &routing.routes),
         }
     }
 
-    /// Describes the conflict, if any, with the usage `existing` of the service `owner`. Conflicts between two
-    /// published ports are detected elsewhere.
+    /// Describes the conflict, if any, between this usage and `existing`, which is the usage of the service named
+    /// `owner`. Conflicts between two published ports are detected elsewhere.
     pub fn conflict_with(self, existing: WebPortUsage<'_>, owner: &str) -> Option<String> {
-        if let (Some(port), Some(route)) = (self.port, existing.routes.first()) {
+        if let (Some(port), Some(route)) = (self.published_port, existing.routes.first()) {
             let route = route_name(route);
             return Some(format!(
                 "port {port} serves routes, such as {route} of service `{owner}`"
             ));
         }
-        if let (Some(port), Some(_)) = (existing.port, self.routes.first()) {
+        if let (Some(port), Some(_)) = (existing.published_port, self.routes.first()) {
             return Some(format!("routes need port {port}, which service `{owner}` publishes"));
         }
         self.routes.iter().find_map(|route| {

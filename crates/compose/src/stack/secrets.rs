@@ -7,6 +7,7 @@ use super::field::{YamlField, unknown_key};
 use super::objects::StackObjects;
 use crate::{ComposeError, ResolvedScalar, YamlValue, resolve_scalar};
 
+/// Adds the secrets or configs that `field` lists to the container. A `FileUse` is one such reference, with its target.
 pub fn read_file_uses(
     kind: FileKind,
     field: &YamlField<'_>,
@@ -40,7 +41,7 @@ pub fn read_file_uses(
             return Err(item
                 .error("needs `source:` with a name from the top-level `secrets:` or `configs:`"));
         }
-        file_use.name = objects.use_file(kind, source, &item)?;
+        file_use.name = objects.register_file(kind, source, &item)?;
         if file_use.target.is_empty() {
             source.clone_into(&mut file_use.target);
         }

@@ -7,6 +7,7 @@ use cluster_model::spec::options::HOST_NETWORK;
 use cluster_pb::types::v1 as pb;
 use cluster_values::port::publish;
 
+use super::environment::read_environment;
 use super::field::{YamlField, unknown_key};
 use super::objects::StackObjects;
 use super::{
@@ -66,7 +67,7 @@ pub fn read(
         dependencies: Vec::new(),
         on_manager_nodes: None,
         build,
-        resolve: None,
+        resolve_policy: None,
     };
     let network_owner = field
         .get("network_mode")
@@ -80,13 +81,9 @@ pub fn read(
         match key {
             "image" | "env_file" | "label_file" | "deploy" | "restart" | "scale" | "networks"
             | "network_mode" | "links" | "volumes_from" => {}
-            "environment" => environment::read_environment(
-                &member.key,
-                &field,
-                &mut container,
-                objects,
-                notices,
-            )?,
+            "environment" => {
+                read_environment(&member.key, &field, &mut container, objects, notices)?
+            }
             "ports" => read_ports(&field, &mut member.spec.ports, notices)?,
             "volumes" => mounts::read(&member.key, &field, &mut container, objects, notices)?,
             "secrets" => {
@@ -96,22 +93,26 @@ pub fn read(
                 secrets::read_file_uses(FileKind::Config, &field, &mut container, objects)?
             }
             "depends_on" => member.dependencies = dependencies(&field, network_owner, notices)?,
-            "pull_policy" => member.resolve = Some(pull_policy(&field)?),
+            "pull_policy" => member.resolve_policy = Some(pull_policy(&field)?),
             "platform" => task.constraints = platform_constraints(&field)?,
-            "cpus" => deploy::read_amount("cpus", &field, task.limits.get_or_insert_default())?,
+            "cpus" => {
+                deploy::read_cpu_or_memory("cpus", &field, task.limits.get_or_insert_default())?
+            }
             "mem_limit" => {
-                deploy::read_amount("memory", &field, task.limits.get_or_insert_default())?
+                deploy::read_cpu_or_memory("memory", &field, task.limits.get_or_insert_default())?
             }
-            "mem_reservation" => {
-                deploy::read_amount("memory", &field, task.reservations.get_or_insert_default())?
-            }
+            "mem_reservation" => deploy::read_cpu_or_memory(
+                "memory",
+                &field,
+                task.reservations.get_or_insert_default(),
+            )?,
             "healthcheck" => {
                 task.container = Some(std::mem::take(&mut container));
                 health::read(&field, task)?;
                 container = task.container.take().unwrap_or_default();
             }
             _ if container::read(key, &field, &mut container, notices)? => {}
-            _ => keys::ignore(key, &field, notices),
+            _ => keys::report_ignored(key, &field, notices),
         }
     }
     if container.mounts.is_empty() && mounts::is_database_server(&container) {
@@ -122,7 +123,7 @@ pub fn read(
     }
     let options = container.options.get_or_insert_default();
     options.networks = networks::read(field, objects, notices)?;
-    // Without Swarm, Docker only reports the result of a health check. Many checks in such files pass late or never.
+    // Without Swarm, Docker never replaces unhealthy containers, so checks in such files often fail unnoticed.
     options.keep_unhealthy = !is_for_swarm;
     if options.networks.first().is_some_and(|net| net.network == HOST_NETWORK)
         && let Some(ports) = field.get("ports").filter(|_| !member.spec.ports.is_empty())
@@ -133,7 +134,7 @@ pub fn read(
     }
     replace_empty_entrypoint(field, &mut container)?;
     task.container = Some(container);
-    read_deployment(field, &mut member)?;
+    read_deploy_settings(field, &mut member)?;
     Ok(member)
 }
 
@@ -145,7 +146,8 @@ fn read_env_and_label_files(
     notices: &mut Vec<StackNotice>,
 ) -> Result<(), ComposeError> {
     if let Some(files) = field.get("env_file") {
-        let env = field.get("environment").map(|env| env.pairs()).transpose()?.unwrap_or_default();
+        let env =
+            field.get("environment").map(|env| env.string_pairs()).transpose()?.unwrap_or_default();
         environment::read_env_files(
             &files,
             &env.into_iter().collect(),
@@ -160,8 +162,8 @@ fn read_env_and_label_files(
     Ok(())
 }
 
-/// An empty `entrypoint` disables the image's entrypoint. A spec can only override it, so the first word of the command
-/// becomes the entrypoint.
+/// Handles an empty `entrypoint`, which in Compose disables the image's entrypoint. A spec can override the image's
+/// entrypoint but not disable it, so the first word of the command becomes the entrypoint.
 fn replace_empty_entrypoint(
     field: &YamlField<'_>,
     container: &mut pb::ContainerSpec,
@@ -176,7 +178,10 @@ fn replace_empty_entrypoint(
 }
 
 /// Reads `scale`, `restart` and `deploy`. `deploy` takes precedence.
-fn read_deployment(field: &YamlField<'_>, member: &mut StackService) -> Result<(), ComposeError> {
+fn read_deploy_settings(
+    field: &YamlField<'_>,
+    member: &mut StackService,
+) -> Result<(), ComposeError> {
     if let Some(scale) = field.get("scale") {
         member.spec.replicas = scale.parse(cluster_values::amount::replicas)?;
         member.has_replicas = true;
@@ -223,7 +228,7 @@ fn read_image(
     match (image, service.get("build")) {
         (Some(image), None) => Ok((image, None)),
         (None, None) => Err(service.error("has no `image`")),
-        (image, Some(field)) if objects.builds() => {
+        (image, Some(field)) if objects.builds_images() => {
             let image = image.unwrap_or_else(|| default_image_name(key, objects));
             Ok((image, Some(read_build(&field, objects, notices)?)))
         }
@@ -258,9 +263,9 @@ fn read_build(
     let mut build = BuildConfig::default();
     for (key, field) in field.entries()? {
         match key {
-            "context" => build.context = objects.path(field.text()?),
+            "context" => build.context = objects.local_path(field.text()?),
             "dockerfile" => build.dockerfile = Some(field.text()?.to_owned()),
-            "dockerfile_inline" => build.inline = Some(field.text()?.to_owned()),
+            "dockerfile_inline" => build.inline_dockerfile = Some(field.text()?.to_owned()),
             "additional_contexts" => {
                 for (name, field) in field.all_entries()? {
                     let value = field.text()?;
@@ -272,16 +277,16 @@ fn read_build(
                     }
                     // A value with a colon is an image reference or a URL.
                     let is_path = !value.contains(':');
-                    let path = if is_path { objects.path(value) } else { value.to_owned() };
-                    build.contexts.push(format!("{name}={path}"));
+                    let path = if is_path { objects.local_path(value) } else { value.to_owned() };
+                    build.additional_contexts.push(format!("{name}={path}"));
                 }
             }
             "target" => build.target = Some(field.text()?.to_owned()),
             "args" => {
                 // A key without a value is inherited from this host's environment.
-                let args = field.pairs()?.into_iter();
+                let args = field.string_pairs()?.into_iter();
                 let resolve =
-                    |key: &str, value: Option<String>| value.or_else(|| objects.variable(key));
+                    |key: &str, value: Option<String>| value.or_else(|| objects.env_variable(key));
                 build.args = args
                     .filter_map(|(key, literal)| Some(format!("{key}={}", resolve(&key, literal)?)))
                     .collect();
@@ -290,7 +295,7 @@ fn read_build(
         }
     }
     if build.context.is_empty() {
-        build.context = objects.path(".");
+        build.context = objects.local_path(".");
     }
     Ok(build)
 }

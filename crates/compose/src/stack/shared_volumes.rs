@@ -1,4 +1,5 @@
-//! Decides which volumes are shared between replicas and services. On a single host, they would all see the same data.
+//! Decides which volumes are shared between replicas and services. On a single host, all containers that mount a volume
+//! see the same data, but in a cluster that must be configured.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +18,7 @@ pub fn configure_sharing(
     members: &mut [StackService],
     existing: &BTreeSet<String>,
 ) -> Vec<StackNotice> {
+    // Maps each volume name to the services that mount it, each as `(service key, replica count)`.
     let mut users: BTreeMap<String, Vec<(String, u32)>> = BTreeMap::new();
     for member in members.iter() {
         for mount in managed_volume_mounts(member) {
@@ -39,7 +41,7 @@ pub fn configure_sharing(
         selected.iter().map(|(key, field)| (*key, field)).collect();
     let mut shared = BTreeSet::new();
     for (volume, users) in users {
-        // Global services use the volume's part (its node-local instance) on each task's node.
+        // A global service needs a separate instance of the volume on each node, so the volume cannot be shared.
         if users.iter().any(|(key, _)| global.contains(key)) {
             continue;
         }

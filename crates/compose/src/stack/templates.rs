@@ -16,7 +16,7 @@ pub fn resolve_references(
     files: &mut [StoredFile],
     members: &[StackService],
 ) -> Result<(), ComposeError> {
-    for file in files.iter_mut().filter(|file| file.template) {
+    for file in files.iter_mut().filter(|file| file.is_template) {
         let to_error = |message: String| {
             let message = format!("{} {}: {message}", file.kind.name(), file.name);
             ComposeError::new(file.location.clone(), message)
@@ -49,15 +49,18 @@ pub fn resolve_references(
                 let mut variables = containers.iter().flat_map(|(_, container)| &container.env);
                 (!variables.any(|pair| pair.starts_with(&prefix))).then(String::new)
             }
-            TemplateReference::File(kind, name) => match cluster_name(kind, name, &containers) {
-                // An unnecessary rewrite would create a new version and replace tasks.
-                Ok(resolved) if resolved == name => None,
-                Ok(resolved) => Some(format!("{{{{{} \"{resolved}\"}}}}", kind.name())),
-                Err(message) => {
-                    first_error.get_or_insert(message);
-                    None
+            TemplateReference::File(kind, name) => {
+                match resolve_object_name(kind, name, &containers) {
+                    // Leave a correct name as it is. Any change of the text would create a new version of the secret or
+                    // config, which replaces the tasks that use it.
+                    Ok(resolved) if resolved == name => None,
+                    Ok(resolved) => Some(format!("{{{{{} \"{resolved}\"}}}}", kind.name())),
+                    Err(message) => {
+                        first_error.get_or_insert(message);
+                        None
+                    }
                 }
-            },
+            }
         });
         if let Some(message) = first_error {
             return Err(to_error(message));
@@ -73,7 +76,7 @@ fn file_uses(container: &pb::ContainerSpec) -> &[pb::FileUse] {
 
 /// Returns the cluster's name for the secret or config that the services call `name`. Matches by target first, then by
 /// name.
-fn cluster_name(
+fn resolve_object_name(
     kind: FileKind,
     name: &str,
     containers: &[(&str, &pb::ContainerSpec)],

@@ -22,12 +22,12 @@ fn default_context(dir: &Path) -> StackContext<'_> {
     StackContext {
         name: "shop",
         dir,
-        variables: &no_variable,
+        lookup_variable: &no_variable,
         profiles: &[],
-        builds: false,
-        volumes: &NO_VOLUMES,
-        services: &[],
-        prunes: false,
+        builds_images: false,
+        existing_volumes: &NO_VOLUMES,
+        deployed_services: &[],
+        prunes_services: false,
         allows_writable_secrets: true,
     }
 }
@@ -41,14 +41,16 @@ fn read_text(text: &str, context: &StackContext<'_>) -> Result<Stack, ComposeErr
     let read_file =
         |path: &str| fs::read_to_string(context.dir.join(path)).map_err(|error| error.to_string());
     let source = ComposeSource { name: "compose.yaml".into(), text: text.to_owned() };
-    let loaded =
-        load(&[source], &LoadContext { variables: context.variables, read_file: &read_file })?;
+    let loaded = load(
+        &[source],
+        &LoadContext { lookup_variable: context.lookup_variable, read_file: &read_file },
+    )?;
     super::read(&loaded.root, context)
 }
 
 /// Converts a file in `dir` for a cluster that already runs `services`.
 fn redeploy(dir: &Path, text: &str, services: &[pb::Service]) -> Stack {
-    read_text(text, &StackContext { services, ..default_context(dir) }).unwrap()
+    read_text(text, &StackContext { deployed_services: services, ..default_context(dir) }).unwrap()
 }
 
 /// Converts a file in `dir` for an empty cluster.
@@ -66,9 +68,9 @@ fn stack_with_volumes(
     let variables = |name: &str| (name == "TOKEN").then(|| "t0".to_owned());
     let profiles: Vec<String> = profiles.iter().map(|name| (*name).to_owned()).collect();
     let context = StackContext {
-        variables: &variables,
+        lookup_variable: &variables,
         profiles: &profiles,
-        volumes,
+        existing_volumes: volumes,
         ..default_context(dir)
     };
     read_text(text, &context)
@@ -382,7 +384,8 @@ fn optional_dependency_is_kept_only_if_deployed() {
     assert_eq!(dependencies, [("migrate", false)]);
 }
 
-/// Under the `userDefinedKeys` of compose-go, a name that begins with `x-` is an ordinary name.
+/// As in compose-go (`userDefinedKeys`), a service or network name that begins with `x-` is an ordinary name, not an
+/// extension key.
 #[test]
 fn object_names_may_have_the_extension_prefix() {
     let text = "services:

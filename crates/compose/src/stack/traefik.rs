@@ -9,8 +9,9 @@
 //! a URL with less protection than Traefik gave it, as far as the file shows. A Traefik that already runs in the
 //! cluster keeps running and serving its labels until the file sets `x-own-traefik: replace`.
 //!
-//! Release 0.2.0 ignored Traefik labels, so a service that it may have deployed could be private. Without
-//! `x-own-traefik: replace`, such a service gets its first route only when its labels change.
+//! Release 0.2.0 ignored Traefik labels, so a service that it may have deployed has never been exposed by them, and a
+//! new route could publish it unexpectedly. Unless the file sets `x-own-traefik: replace`, such a service gets its
+//! first route only when its labels change.
 
 mod labels;
 mod middlewares;
@@ -38,7 +39,7 @@ pub struct LabelTranslation {
     /// The routes, each with the key of its service.
     pub routes: Vec<(String, pb::Route)>,
     /// The keys of the file's Traefik services that are replaced by routes and not deployed.
-    pub replaced: Vec<String>,
+    pub replaced_proxies: Vec<String>,
     pub notices: Vec<StackNotice>,
 }
 
@@ -83,9 +84,11 @@ pub fn translate(
     let unaffected = unaffected_services(stack, context);
     let proxy = proxies.first().map(|service| TraefikConfig::read(&service.member.spec));
     let uses_routes = stack.services.iter().any(|member| !member.routing.routes.is_empty())
-        || context.services.iter().any(|service| service.routing.is_some());
+        || context.deployed_services.iter().any(|service| service.routing.is_some());
     let obstacle = match (mode, &proxy) {
-        (TraefikMode::Unset, Some(proxy)) => reason_to_keep(&proxies, proxy, context, uses_routes),
+        (TraefikMode::Unset, Some(proxy)) => {
+            reason_to_keep_traefik(&proxies, proxy, context, uses_routes)
+        }
         _ => None,
     };
     if let Some(reason) = obstacle.or_else(|| routing_obstacle(stack, &unaffected, mode)) {
@@ -96,20 +99,28 @@ pub fn translate(
             LabelTranslation::default()
         };
     }
-    let existing =
-        unaffected.iter().map(|service| (name_of(service), WebPortUsage::from_service(service)));
-    let planned =
-        stack.services.iter().map(|svc| (svc.spec.name.as_str(), WebPortUsage::from_member(svc)));
-    let taken =
-        existing.chain(planned).map(|(name, usage)| (name, WebPortUsage { port: None, ..usage }));
+    let existing = unaffected
+        .iter()
+        .map(|service| (name_of(service), WebPortUsage::from_deployed_service(service)));
+    let planned = stack
+        .services
+        .iter()
+        .map(|svc| (svc.spec.name.as_str(), WebPortUsage::from_stack_service(svc)));
+    let existing_routes = existing
+        .chain(planned)
+        .map(|(name, usage)| (name, WebPortUsage { published_port: None, ..usage }));
     let mut notices = Vec::new();
     let candidates = routers::collect_candidates(&services, proxy.as_ref(), &mut notices);
     let withheld = |index: usize| {
         let service = services.get(index).filter(|_| mode == TraefikMode::Unset)?;
-        reason_to_withhold(service.member, context)
+        reason_to_withhold_routes(service.member, context)
     };
-    let accepted =
-        overlap::select_routes(candidates, &taken.collect::<Vec<_>>(), &withheld, &mut notices);
+    let accepted = overlap::select_routes(
+        candidates,
+        &existing_routes.collect::<Vec<_>>(),
+        &withheld,
+        &mut notices,
+    );
     let mut translation = LabelTranslation { notices, ..LabelTranslation::default() };
     for (index, route) in accepted {
         let Some(service) = services.get(index) else { continue };
@@ -120,12 +131,12 @@ pub fn translate(
     // Traefik and routes cannot both use ports 80 and 443.
     let has_routes = uses_routes || !translation.routes.is_empty();
     for service in proxies.iter().filter(|_| has_routes || mode == TraefikMode::Replace) {
-        translation.replaced.push(service.member.key.clone());
+        translation.replaced_proxies.push(service.member.key.clone());
         translation.notices.push(service.field.notice(format!(
             "left out: workers serve routes and get certificates themselves; `{MODE_KEY}: keep` at the top of the file \
              runs it instead"
         )));
-        for setting in TraefikConfig::read(&service.member.spec).unsupported {
+        for setting in TraefikConfig::read(&service.member.spec).unsupported_settings {
             let message = format!("routes do not take over this setting: {setting}");
             translation.notices.push(service.field.notice(message));
         }
@@ -139,8 +150,8 @@ pub fn no_routes(notice: StackNotice) -> LabelTranslation {
 }
 
 /// Returns the reason, if any, why a deployed service gets no routes from its labels.
-fn reason_to_withhold(member: &StackService, context: &StackContext<'_>) -> Option<String> {
-    deployed::may_have_ignored_labels(context.services, &member.spec).then(|| {
+fn reason_to_withhold_routes(member: &StackService, context: &StackContext<'_>) -> Option<String> {
+    deployed::may_have_ignored_traefik(context.deployed_services, &member.spec).then(|| {
         format!(
             "`{}` already runs with these labels and without routes (`{MODE_KEY}: replace` at the top of the file \
              makes them)",
@@ -151,26 +162,27 @@ fn reason_to_withhold(member: &StackService, context: &StackContext<'_>) -> Opti
 
 /// Returns the reason, if any, why the file's Traefik is not replaced by default.
 ///
-/// Unsupported settings do not count if routes already use ports 80 and 443. In particular, 0.3.0 replaced such a
-/// Traefik, and redeploying the same file must not remove the routes that serve the site.
-fn reason_to_keep(
+/// Unsupported Traefik settings are no reason to keep it if routes already use ports 80 and 443. Release 0.3.0 replaced
+/// a Traefik despite such settings, and redeploying the same file must not remove the routes that now serve the site.
+fn reason_to_keep_traefik(
     proxies: &[&LabelledService<'_>],
     proxy: &TraefikConfig,
     context: &StackContext<'_>,
     uses_routes: bool,
 ) -> Option<String> {
     let member = proxies.first()?.member;
-    let reason = if context.services.iter().any(|service| name_of(service) == member.spec.name) {
-        "already runs".to_owned()
-    } else if proxies.len() > 1 {
-        "is one of several".to_owned()
-    } else if let Some(reason) = proxy.keep_reason {
-        reason.to_owned()
-    } else if uses_routes || proxy.unsupported.is_empty() {
-        return None;
-    } else {
-        format!("uses {}", proxy.unsupported.join(" and "))
-    };
+    let reason =
+        if context.deployed_services.iter().any(|service| name_of(service) == member.spec.name) {
+            "already runs".to_owned()
+        } else if proxies.len() > 1 {
+            "is one of several".to_owned()
+        } else if let Some(reason) = proxy.keep_reason {
+            reason.to_owned()
+        } else if uses_routes || proxy.unsupported_settings.is_empty() {
+            return None;
+        } else {
+            format!("uses {}", proxy.unsupported_settings.join(" and "))
+        };
     Some(format!(
         "the file's own Traefik, `{}`, {reason}, so it stays; `{MODE_KEY}: replace` at the top of the file replaces it with \
          routes, and `{MODE_KEY}: keep` ends this notice",
@@ -189,16 +201,16 @@ fn routing_obstacle(
         return None;
     }
     let planned = stack.services.iter().filter(|member| !is_traefik(&member.spec));
-    let planned = planned.map(|member| (&member.spec, WebPortUsage::from_member(member)));
-    let existing = unaffected
-        .iter()
-        .filter_map(|service| Some((service.spec.as_ref()?, WebPortUsage::from_service(service))));
+    let planned = planned.map(|member| (&member.spec, WebPortUsage::from_stack_service(member)));
+    let existing = unaffected.iter().filter_map(|service| {
+        Some((service.spec.as_ref()?, WebPortUsage::from_deployed_service(service)))
+    });
     let (owner, usage) = existing.chain(planned).find(|(spec, usage)| {
-        usage.port.is_some() || is_traefik(spec) && uses_host_network(spec)
+        usage.published_port.is_some() || is_traefik(spec) && uses_host_network(spec)
     })?;
     Some(format!(
         "they need port {}, which service `{}` has; `{MODE_KEY}: keep` at the top of the file ends this notice",
-        usage.port.unwrap_or(80),
+        usage.published_port.unwrap_or(80),
         owner.name
     ))
 }
@@ -208,13 +220,13 @@ fn unaffected_services<'a>(stack: &Stack, context: &StackContext<'a>) -> Vec<&'a
     let is_unaffected = |service: &&pb::Service| {
         let name = name_of(service);
         let label = service.spec.as_ref().and_then(|spec| spec.labels.get(STACK_LABEL));
-        let is_pruned = context.prunes
+        let is_pruned = context.prunes_services
             && label == Some(&stack.name)
             && name.starts_with(&format!("{}_", stack.name))
             && stack.disabled_services.iter().all(|disabled| disabled != name);
         !is_pruned && stack.services.iter().all(|member| member.spec.name != name)
     };
-    context.services.iter().filter(is_unaffected).collect()
+    context.deployed_services.iter().filter(is_unaffected).collect()
 }
 
 fn name_of(service: &pb::Service) -> &str {

@@ -5,6 +5,7 @@ pub struct ParseFailure<'a> {
     pub line: usize,
     /// The zero-based column, in characters.
     pub column: usize,
+    /// The parser's own error message.
     pub problem: &'a str,
     /// The construct that was being parsed. `context_line` is the line on which it began.
     pub context: &'a str,
@@ -155,7 +156,7 @@ fn explain_indentation(lines: &[(usize, &str)], problem: &str) -> Option<(usize,
         number,
         format!(
             "is indented by {}, `{}` above it by {}; keys of one block need the same indentation",
-            format_spaces(indent),
+            describe_space_count(indent),
             key_of(neighbour),
             indentation(neighbour)
         ),
@@ -166,7 +167,7 @@ fn indentation(line: &str) -> usize {
     line.len() - line.trim_start_matches(' ').len()
 }
 
-fn format_spaces(count: usize) -> String {
+fn describe_space_count(count: usize) -> String {
     format!("{count} blank{}", if count == 1 { "" } else { "s" })
 }
 

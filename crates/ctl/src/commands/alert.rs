@@ -37,7 +37,7 @@ pub async fn run(verb: &AlertCommand, invocation: &mut Invocation) -> Result<(),
         AlertCommand::Create(args) => create::run(args, invocation).await,
         AlertCommand::Ls(args) => ls::run(args, invocation).await,
         AlertCommand::Rm(args) => remove(args, invocation).await,
-        AlertCommand::Test(args) => test(args, invocation).await,
+        AlertCommand::Test(args) => send_test_messages(args, invocation).await,
     }
 }
 
@@ -45,27 +45,30 @@ async fn remove(args: &AlertTargetArgs, invocation: &mut Invocation) -> Result<(
     let mut client = invocation.client()?;
     for_each(invocation, &args.names, async |invocation, name| {
         let request = RemoveAlertTargetRequest { name: name.clone() };
-        client.remove_alert_target(request).await.map_err(with_hint)?;
-        invocation.printer.data(name)
+        client.remove_alert_target(request).await.map_err(with_not_found_hint)?;
+        invocation.printer.print_line(name)
     })
     .await
 }
 
-async fn test(args: &AlertTargetArgs, invocation: &mut Invocation) -> Result<(), Error> {
+async fn send_test_messages(
+    args: &AlertTargetArgs,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
     let mut client = invocation.client()?;
     for_each(invocation, &args.names, async |invocation, name| {
         let request = TestAlertTargetRequest { name: name.clone() };
-        let response = client.test_alert_target(request).await.map_err(with_hint)?;
+        let response = client.test_alert_target(request).await.map_err(with_not_found_hint)?;
         if !response.failure.is_empty() {
             let message = format!("manager {} did not reach alert target {name}", response.manager);
             return Err(Error::refused(message).cause(one_line(&response.failure)));
         }
-        invocation.printer.data(name)
+        invocation.printer.print_line(name)
     })
     .await
 }
 
-fn with_hint(error: Error) -> Error {
+fn with_not_found_hint(error: Error) -> Error {
     match error.code {
         Some(Code::NotFound) => error.hint("`clusterctl alert ls` lists the targets"),
         _ => error,

@@ -28,7 +28,7 @@ pub fn run(args: &CompletionsArgs, invocation: &mut Invocation) -> Result<(), Er
     let program = program.unwrap_or_else(|| "clusterctl".to_owned());
     let script = script(&args.shell.to_string(), &program)
         .map_err(|error| Error::refused("writing the script").cause(error.to_string()))?;
-    invocation.printer.raw(&script)
+    invocation.printer.write_stdout(&script)
 }
 
 /// Returns the script that registers `program` as the completer in `shell`.
@@ -40,7 +40,8 @@ pub fn script(shell: &str, program: &str) -> io::Result<Vec<u8>> {
     let completer = shells.completer(shell).ok_or_else(unknown)?;
     completer.write_registration(COMPLETE_ENV_VAR, name, name, program, &mut script)?;
     if shell == "zsh" {
-        // When zsh autoloads the script, it reads it at the first Tab press, which must already complete.
+        // If zsh autoloads the script, it runs the script at the first Tab press. The script must therefore also call
+        // the completer, or that first press would complete nothing.
         let autoload_call =
             "[[ $funcstack[1] = _clusterctl ]] && _clap_dynamic_completer_clusterctl \"$@\"";
         writeln!(script, "{autoload_call}")?;

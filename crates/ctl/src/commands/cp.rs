@@ -78,6 +78,7 @@ pub async fn run(args: &CpArgs, invocation: &mut Invocation) -> Result<(), Error
     Ok(())
 }
 
+/// Copies `path` out of the container. Returns the warnings of a successful copy.
 async fn copy_from_task(
     args: &CpArgs,
     container: &mut RemoteContainer,
@@ -108,6 +109,7 @@ async fn copy_from_task(
     container.copy(pack(name), LocalEndpoint::unpack_into(target_dir.into(), args.archive)?).await
 }
 
+/// Copies `from` to `path` in the container. Returns the warnings of a successful copy.
 async fn copy_to_task(
     args: &CpArgs,
     container: &mut RemoteContainer,
@@ -165,7 +167,8 @@ fn resolve_local_dest(to: &str, dest_kind: PathKind) -> Result<String, Error> {
     resolved.into_os_string().into_string().map_err(not_utf8)
 }
 
-/// Makes a path that ends in `..` absolute, because only then does it contain the directory's name.
+/// Makes a path that ends in `..` absolute. The copy is named after its source directory, and a relative path such as
+/// `..` does not contain that name.
 fn absolutize_dot_dot(from: &str) -> String {
     let absolute = Path::new(from).ends_with("..").then(|| std::path::absolute(from).ok());
     let absolute = absolute.flatten().and_then(|path| path.into_os_string().into_string().ok());

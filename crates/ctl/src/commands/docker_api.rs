@@ -41,15 +41,15 @@ pub async fn run(args: &DockerApiArgs, invocation: &mut Invocation) -> Result<()
         "Listening until Ctrl-C. In another terminal:\n  export DOCKER_HOST={quoted}\nor, once:\n  \
          docker context create cluster --docker host={quoted}\n  docker context use cluster"
     ));
-    let control = Arc::new(Clients::new(&invocation.global)?);
-    let engine = DockerEngine::new(control.clone());
+    let client_pool = Arc::new(Clients::new(&invocation.global)?);
+    let engine = DockerEngine::new(client_pool.clone());
     loop {
         tokio::select! {
             _ = signals.next() => return Ok(()),
             accepted = socket.accept() => match accepted {
                 Ok(connection) => {
-                    let (engine, caller) = (engine.clone(), CallerContext { control: control.clone() });
-                    tokio::spawn(async move { engine.serve(connection, caller).await });
+                    let (engine, caller) = (engine.clone(), CallerContext { control: client_pool.clone() });
+                    tokio::spawn(async move { engine.serve_user(connection, caller).await });
                 }
                 Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
             },

@@ -85,7 +85,7 @@ pub async fn run(args: &DoctorArgs, invocation: &mut Invocation) -> Result<i32, 
         options.managers.clone_from(&args.join);
         options.listen = args.listen;
         options.subnet = args.subnet;
-        options.ca = ca;
+        options.ca_digest = ca;
         options.port = args.port.unwrap_or(options.port);
         if let Some(data_dir) = &args.data_dir {
             options.data_dir.clone_from(data_dir);
@@ -95,7 +95,9 @@ pub async fn run(args: &DoctorArgs, invocation: &mut Invocation) -> Result<i32, 
     let level = max_severity(&findings);
     match args.output {
         OutputFormat::Json => invocation.printer.json(&DoctorView { level, findings })?,
-        OutputFormat::Table => invocation.printer.raw(format_findings(&findings).as_bytes())?,
+        OutputFormat::Table => {
+            invocation.printer.write_stdout(format_findings(&findings).as_bytes())?
+        }
     }
     if level > Severity::Warn && !rustix::process::geteuid().is_root() {
         invocation.printer.message("Several checks fail without root. Run `sudo clusterctl doctor` before you follow this advice.");

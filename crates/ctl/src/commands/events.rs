@@ -84,9 +84,9 @@ pub async fn run(args: &EventsArgs, invocation: &mut Invocation) -> Result<(), E
         args,
         query,
         formatter,
-        has_started: false,
+        has_received_response: false,
         disconnected_at: None,
-        has_gap: false,
+        has_missed_events: false,
     };
     let mut early_closes = 0;
     loop {
@@ -97,7 +97,7 @@ pub async fn run(args: &EventsArgs, invocation: &mut Invocation) -> Result<(), E
                 Error { exit: Exit::Unreachable, ..Error::refused("the manager ended the stream") }
             }
             Ok(false) => return Err(Error::refused("the managers do not send the last events")),
-            Err(error) if reader.has_started && error.exit == Exit::Unreachable => error,
+            Err(error) if reader.has_received_response && error.exit == Exit::Unreachable => error,
             Err(error) => return Err(error),
         };
         if reader.disconnected_at.is_none() {
@@ -109,7 +109,7 @@ pub async fn run(args: &EventsArgs, invocation: &mut Invocation) -> Result<(), E
         client.leave_manager();
         tokio::time::sleep(RETRY_DELAY).await;
     }
-    if reader.has_gap {
+    if reader.has_missed_events {
         return Err(Error::refused("some events were forgotten before they were read"));
     }
     if args.output == OutputFormat::Table && reader.formatter.is_empty() {
@@ -119,7 +119,7 @@ pub async fn run(args: &EventsArgs, invocation: &mut Invocation) -> Result<(), E
 }
 
 async fn build_query(args: &EventsArgs, client: &mut Client) -> Result<EventQuery, Error> {
-    // The client learns the cluster's time from the first response.
+    // Relative times need the cluster's clock, which the client learns only from a response, so send a request first.
     if args.since.or(args.until).is_some() {
         client.get_cluster(GetClusterRequest { stale: true, ..Default::default() }).await?;
     }
@@ -150,10 +150,10 @@ struct EventReader<'a> {
     /// The event filter. Its `after` cursor advances as events are printed.
     query: EventQuery,
     formatter: EventFormatter,
-    has_started: bool,
+    has_received_response: bool,
     /// The time at which the stream was lost, if no manager has responded since.
     disconnected_at: Option<Instant>,
-    has_gap: bool,
+    has_missed_events: bool,
 }
 
 impl EventReader<'_> {
@@ -188,13 +188,14 @@ impl EventReader<'_> {
                 "notice: events before {kept_since} were forgotten before they were read"
             ));
         }
-        let is_first = !self.has_started;
-        (self.has_started, self.disconnected_at, self.has_gap) = (true, None, self.has_gap || gap);
+        let is_first = !self.has_received_response;
+        (self.has_received_response, self.disconnected_at, self.has_missed_events) =
+            (true, None, self.has_missed_events || gap);
         if self.args.output == OutputFormat::Json {
             for event in events {
                 let line = serde_json::to_string(&ClusterEventView::from(event));
                 printer
-                    .data(&line.map_err(|error| {
+                    .print_line(&line.map_err(|error| {
                         Error::refused("writing JSON").cause(error.to_string())
                     })?)?;
             }
@@ -208,7 +209,7 @@ impl EventReader<'_> {
                 .iter()
                 .flat_map(|event| self.formatter.format_event(event, logs.get(&event.cursor)))
             {
-                printer.data(&line)?;
+                printer.print_line(&line)?;
             }
         }
         self.query.after = cursor;

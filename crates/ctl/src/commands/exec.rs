@@ -68,8 +68,8 @@ pub struct ExecArgs {
 
 pub async fn run(args: &ExecArgs, invocation: &mut Invocation) -> Result<i32, Error> {
     let mut warnings = Vec::new();
-    let start = start_request(args, &mut warnings)?;
-    warnings::warn(invocation, &warnings);
+    let start = build_start_request(args, &mut warnings)?;
+    warnings::print_warnings(invocation, &warnings);
     run_attached(start, invocation).await
 }
 
@@ -101,7 +101,7 @@ pub fn requested_terminal(interactive: bool, tty: bool) -> Result<Option<Termina
     Ok(tty.then(terminal::size))
 }
 
-fn start_request(args: &ExecArgs, warnings: &mut Vec<String>) -> Result<ExecStart, Error> {
+fn build_start_request(args: &ExecArgs, warnings: &mut Vec<String>) -> Result<ExecStart, Error> {
     let terminal = requested_terminal(args.interactive, args.tty)?;
     let local_var = |key: &str| std::env::var(key).ok();
     // `--env` entries are appended after the files' entries, so they take precedence.

@@ -10,10 +10,10 @@ use cluster_wire::states::{HasState, ObservedState};
 
 use crate::commands::service::image_hints::{image_hint, lacks_image};
 use crate::commands::service::ls::format_replicas;
-use crate::commands::stack::{is_complete, queue, stack_of};
+use crate::commands::stack::{has_converged, queue, stack_of};
 use crate::invocation::Invocation;
 use crate::output::OutputFormat;
-use crate::text::ago;
+use crate::text::format_time_ago;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -50,7 +50,7 @@ pub async fn run(args: &ExplainArgs, invocation: &mut Invocation) -> Result<(), 
                 let (service_id, service_name) = (queued.service_id.clone(), name);
                 ExplainResponse { service_id, service_name, ..Default::default() }
             } else {
-                queue::report(&queue, invocation);
+                queue::print_notices(&queue, invocation);
                 return match explain_stack(args, &mut client).await?.as_slice() {
                     [] => Err(error),
                     services => print_stack(args, services, invocation),
@@ -86,17 +86,20 @@ async fn with_image_advice(mut response: ExplainResponse, client: &mut Client) -
 
 fn print_lines(lines: Vec<String>, invocation: &mut Invocation) -> Result<(), Error> {
     let text: String = lines.into_iter().map(|line| line + "\n").collect();
-    invocation.printer.raw(text.as_bytes())
+    invocation.printer.write_stdout(text.as_bytes())
 }
 
 /// The explanation of one service of a stack, and whether the service has reached its desired state.
-struct StackMember {
+struct StackServiceReport {
     view: ExplainView,
-    state: String,
-    is_complete: bool,
+    replica_summary: String,
+    is_converged: bool,
 }
 
-async fn explain_stack(args: &ExplainArgs, client: &mut Client) -> Result<Vec<StackMember>, Error> {
+async fn explain_stack(
+    args: &ExplainArgs,
+    client: &mut Client,
+) -> Result<Vec<StackServiceReport>, Error> {
     let mut members = Vec::new();
     for service in client.all_services(args.stale).await? {
         if stack_of(&service) != Some(&args.object) {
@@ -105,9 +108,13 @@ async fn explain_stack(args: &ExplainArgs, client: &mut Client) -> Result<Vec<St
         let request = ExplainRequest { object: service.id.clone(), stale: args.stale };
         let response = client.explain(request).await?;
         let view = with_image_advice(response, client).await.into();
-        let is_complete = is_complete(&service);
+        let is_complete = has_converged(&service);
         let state = format_replicas(&service.into(), client.clock().now_ms());
-        members.push(StackMember { view, state, is_complete });
+        members.push(StackServiceReport {
+            view,
+            replica_summary: state,
+            is_converged: is_complete,
+        });
     }
     Ok(members)
 }
@@ -116,22 +123,25 @@ async fn explain_stack(args: &ExplainArgs, client: &mut Client) -> Result<Vec<St
 /// state.
 fn print_stack(
     args: &ExplainArgs,
-    members: &[StackMember],
+    members: &[StackServiceReport],
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
     if args.output == OutputFormat::Json {
         let views: Vec<&ExplainView> = members.iter().map(|member| &member.view).collect();
         return invocation.printer.json(&views);
     }
-    let complete = members.iter().filter(|member| member.is_complete).count();
+    let complete = members.iter().filter(|member| member.is_converged).count();
     let mut lines = vec![format!(
         "stack {}: {complete} of {} services are as they should be",
         args.object,
         members.len()
     )];
-    lines
-        .extend(members.iter().map(|member| format!("  {} {}", member.view.service, member.state)));
-    for member in members.iter().filter(|member| !member.is_complete) {
+    lines.extend(
+        members
+            .iter()
+            .map(|member| format!("  {} {}", member.view.service, member.replica_summary)),
+    );
+    for member in members.iter().filter(|member| !member.is_converged) {
         lines.push(String::new());
         lines.extend(format_service(&member.view, invocation.clock.now_ms()));
     }
@@ -148,10 +158,9 @@ fn format_service(view: &ExplainView, now: u64) -> Vec<String> {
     if !view.events.is_empty() {
         lines.extend([String::new(), "events, the newest first:".to_owned()]);
         let events = view.events.iter().rev();
-        lines.extend(
-            events
-                .map(|event| format!("  {:<15} {}", ago(event.at_ms, now), one_line(&event.text))),
-        );
+        lines.extend(events.map(|event| {
+            format!("  {:<15} {}", format_time_ago(event.at_ms, now), one_line(&event.text))
+        }));
     }
     lines
 }
@@ -164,7 +173,7 @@ fn format_slot(slot: &SlotView, service: &str, now: u64) -> Vec<String> {
                 "" => "on no node".to_owned(),
                 node => format!("on {node}"),
             };
-            let since = ago(task.observed_at_ms, now);
+            let since = format_time_ago(task.observed_at_ms, now);
             lines.push(format!(
                 "{} ({}) is {} {location}, since {since}",
                 task.name, task.id, task.observed_state
@@ -201,8 +210,12 @@ fn format_past_task(task: &TaskView, now: u64) -> String {
         "" => String::new(),
         node => format!(" on {node}"),
     };
-    let mut text =
-        format!("{} {}{node} {}", task.id, task.observed_state, ago(task.observed_at_ms, now));
+    let mut text = format!(
+        "{} {}{node} {}",
+        task.id,
+        task.observed_state,
+        format_time_ago(task.observed_at_ms, now)
+    );
     let code = task.exit_code.map(|code| format!("exit code {code}")).unwrap_or_default();
     for part in [task.error.as_str(), code.as_str(), task.reason.as_str()] {
         if !part.is_empty() {

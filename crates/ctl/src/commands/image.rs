@@ -37,9 +37,10 @@ pub async fn run(verb: &ImageCommand, invocation: &mut Invocation) -> Result<(),
 /// Maximum number of skipped workers that are listed by name.
 const MAX_LISTED_NODES: usize = 5;
 
-/// Reports the workers that were skipped. Managers contact only ready workers, unless `only` selects a single node.
-async fn report_skipped_workers(invocation: &mut Invocation, only: Option<&str>) {
-    if only.is_some() {
+/// Reports the workers that were skipped because they are not ready. Nothing is reported if `node_filter` selects a
+/// single node.
+async fn report_skipped_workers(invocation: &mut Invocation, node_filter: Option<&str>) {
+    if node_filter.is_some() {
         return;
     }
     // The command's work is already done and this notice is only informational, so errors are ignored.

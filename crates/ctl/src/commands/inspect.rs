@@ -23,7 +23,7 @@ pub struct ObjectInspectArgs {
     docker: DockerInspectArgs,
 
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -33,19 +33,20 @@ enum ObjectKind {
 }
 
 pub async fn run(args: &ObjectInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let (object, focus, show) = (args.object.clone(), args.docker.clone(), args.show.clone());
+    let (object, docker_args, output_args) =
+        (args.object.clone(), args.docker.clone(), args.output_args.clone());
     if args.kind != Some(ObjectKind::Node) {
         let service = service::Inspect {
             services: vec![object.clone()],
-            docker: focus.clone(),
-            show: show.clone(),
+            docker: docker_args.clone(),
+            output_args: output_args.clone(),
         };
         match service::inspect(&service, invocation).await {
             Err(error) if error.code == Some(Code::NotFound) && args.kind.is_none() => {}
             result => return result,
         }
     }
-    let node = node::Inspect { nodes: vec![object], docker: focus, show };
+    let node = node::Inspect { nodes: vec![object], docker: docker_args, output_args };
     node::inspect(&node, invocation).await.map_err(|error| match error.code {
         Some(Code::NotFound) if args.kind.is_none() => Error {
             message: format!("this cluster has no service or node `{}`", one_line(&args.object)),

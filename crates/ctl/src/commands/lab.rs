@@ -87,7 +87,7 @@ pub fn run(verb: &LabCommand, invocation: &mut Invocation) -> Result<i32, Error>
             fault::run(args, invocation, |lab, node| lab.change_address(node).map(drop))
         }
         LabCommand::FillDisk(args) => fault::run(args, invocation, Lab::fill_disk),
-        LabCommand::FreeDisk(args) => fault::run(args, invocation, Lab::free_disk),
+        LabCommand::FreeDisk(args) => fault::run(args, invocation, Lab::restore_disk_size),
         LabCommand::Chaos(args) => return chaos::run(args, invocation),
         LabCommand::KillAgent(args) => fault::run(args, invocation, Lab::kill_agent),
         LabCommand::StartAgent(args) => fault::run(args, invocation, Lab::start_agent),

@@ -38,7 +38,7 @@ pub async fn run(verb: &LogTargetCommand, invocation: &mut Invocation) -> Result
                     .remove_log_target(RemoveLogTargetRequest { name: name.clone() })
                     .await
                     .map_err(with_hint)?;
-                invocation.printer.data(name)
+                invocation.printer.print_line(name)
             })
             .await
         }

@@ -60,14 +60,14 @@ pub async fn run(verb: &NetworkCommand, invocation: &mut Invocation) -> Result<(
             let (network, add_subnets) = (network.clone(), subnet_add.clone());
             let request = UpdateNetworkRequest { network: network.clone(), add_subnets };
             invocation.client()?.update_network(request).await?;
-            invocation.printer.data(&network)
+            invocation.printer.print_line(&network)
         }
         NetworkCommand::Rm(args) => {
             let mut client = invocation.client()?;
             for_each(invocation, &args.networks, async |invocation, network| {
                 let request = RemoveNetworkRequest { network: network.clone() };
                 client.remove_network(request).await?;
-                invocation.printer.data(network)
+                invocation.printer.print_line(network)
             })
             .await
         }

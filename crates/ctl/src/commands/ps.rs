@@ -17,7 +17,7 @@ pub struct PsArgs {
 }
 
 pub async fn run(args: &PsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let tasks = invocation.client()?.all_tasks("", "", args.list.show.stale).await?;
+    let tasks = invocation.client()?.all_tasks("", "", args.list.output_args.stale).await?;
     let rows: Vec<TaskView> = sort_tasks(tasks).filter(|row| args.all || should_run(row)).collect();
     args.list.print(rows, invocation)
 }

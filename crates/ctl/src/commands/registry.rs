@@ -34,7 +34,7 @@ pub async fn run(command: &RegistryCommand, invocation: &mut Invocation) -> Resu
             let registry = normalize_registry(&args.registry);
             let request = SetLoginRequest { registry: registry.clone(), credentials: None };
             invocation.client()?.set_login(request).await?;
-            invocation.printer.data(&registry)
+            invocation.printer.print_line(&registry)
         }
         RegistryCommand::Ls(args) => ls::run(args, invocation).await,
     }

@@ -84,19 +84,19 @@ pub async fn run(command: &RouteCommand, invocation: &mut Invocation) -> Result<
         RouteCommand::RotateCa(args) => rotate::rotate_ca(args, invocation).await,
         RouteCommand::RotateAcmeKey(args) => rotate::rotate_acme_key(args, invocation).await,
         RouteCommand::Cert(args) => cert::run(args, invocation).await,
-        RouteCommand::Logs(RouteLogsArgs { route: of, lines }) => {
-            logs::print_route_logs(&of.host, lines, invocation).await
+        RouteCommand::Logs(RouteLogsArgs { route, lines }) => {
+            logs::print_route_logs(&route.host, lines, invocation).await
         }
         RouteCommand::Pause(RoutePauseArgs { route: RouteHostArgs { host }, message }) => {
             let message = message.clone().unwrap_or_default();
             let request = PauseHostRequest { host: host.clone(), paused: true, message };
             invocation.client()?.pause_host(request).await?;
-            invocation.printer.data(host)
+            invocation.printer.print_line(host)
         }
         RouteCommand::Resume(RouteHostArgs { host }) => {
             let request = PauseHostRequest { host: host.clone(), ..Default::default() };
             invocation.client()?.pause_host(request).await?;
-            invocation.printer.data(host)
+            invocation.printer.print_line(host)
         }
         RouteCommand::Retry(RouteRetryArgs { route: RouteHostArgs { host }, new_key }) => {
             let request = RetryRouteCertificateRequest { host: host.clone(), new_key: *new_key };
@@ -107,11 +107,11 @@ pub async fn run(command: &RouteCommand, invocation: &mut Invocation) -> Result<
                 "the certificate is ordered now if it is missing or due (--new-key replaces \
                      a good one); see `clusterctl route ls`"
             });
-            invocation.printer.data(host)
+            invocation.printer.print_line(host)
         }
         RouteCommand::Ca => {
             let ca = invocation.client()?.get_route_ca(GetRouteCaRequest {}).await?;
-            invocation.printer.data(ca.certificate.trim_end())
+            invocation.printer.print_line(ca.certificate.trim_end())
         }
     }
 }

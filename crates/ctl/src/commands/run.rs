@@ -20,7 +20,7 @@ use cluster_wire::states::{HasState, ObservedState, is_terminal};
 
 use super::exec;
 use super::service::create::generate_name;
-use super::service::registry::{RegistryArgs, warn};
+use super::service::registry::{RegistryArgs, print_warnings};
 use super::service::{converge, logs, warnings};
 use crate::flags;
 use crate::invocation::Invocation;
@@ -104,19 +104,19 @@ pub struct RunArgs {
 pub async fn run(args: &RunArgs, invocation: &mut Invocation) -> Result<i32, Error> {
     let terminal = exec::requested_terminal(args.interactive, args.tty)?;
     let mut client = invocation.client()?;
-    let template = match &args.like {
+    let base_spec = match &args.like {
         Some(name) => converge::get_service(&mut client, name).await?.spec.unwrap_or_default(),
         None => pb::ServiceSpec::default(),
     };
     let mut input_warnings = Vec::new();
-    let spec = build_spec(args, template, &mut input_warnings)?;
-    warnings::warn(invocation, &input_warnings);
+    let spec = build_spec(args, base_spec, &mut input_warnings)?;
+    warnings::print_warnings(invocation, &input_warnings);
     args.registry.send_credentials(&mut client, &spec, invocation).await?;
     let name = spec.name.clone();
     let keep_tag = args.registry.no_resolve_image;
     let request = CreateServiceRequest { spec: Some(spec), keep_tag, ..Default::default() };
     let created = client.create_service(request).await?;
-    warn(invocation, &created.warnings);
+    print_warnings(invocation, &created.warnings);
     let outcome = if args.is_attached() {
         let start = ExecStart { input: args.interactive, terminal, ..Default::default() };
         attach(invocation, &mut client, &created.id, start).await
@@ -165,9 +165,10 @@ async fn attach(
     service: &str,
     start: ExecStart,
 ) -> Result<Option<RunOutcome>, Error> {
-    let is_running_or_over = |task: &pb::Task| task.is(ObservedState::Running) || is_terminal(task);
+    let is_running_or_ended =
+        |task: &pb::Task| task.is(ObservedState::Running) || is_terminal(task);
     let task = tokio::select! {
-        task = wait_for_task(invocation, client, service, is_running_or_over) => task?,
+        task = wait_for_task(invocation, client, service, is_running_or_ended) => task?,
         _ = tokio::signal::ctrl_c() => return Ok(None),
     };
     if is_terminal(&task) {
@@ -186,14 +187,14 @@ impl RunArgs {
 
 fn build_spec(
     args: &RunArgs,
-    template: pb::ServiceSpec,
+    base_spec: pb::ServiceSpec,
     input_warnings: &mut Vec<String>,
 ) -> Result<pb::ServiceSpec, Error> {
     let (image, command_args) = match args.image_and_args.as_slice() {
         [image, command_args @ ..] => (image.clone(), command_args.to_vec()),
         [] => return Err(Error::usage("IMAGE is missing")),
     };
-    let mut task = template.task.unwrap_or_default();
+    let mut task = base_spec.task.unwrap_or_default();
     let mut container = task.container.take().unwrap_or_default();
     let lookup_env = |key: &str| std::env::var(key).ok();
     let env = flags::build_environment(&args.env_file, &args.env, lookup_env, input_warnings)?;
@@ -209,7 +210,7 @@ fn build_spec(
     }
     // The stack label lets the job resolve the services of the same stack by their short names.
     let stack =
-        template.labels.get(STACK_LABEL).map(|stack| (STACK_LABEL.to_owned(), stack.clone()));
+        base_spec.labels.get(STACK_LABEL).map(|stack| (STACK_LABEL.to_owned(), stack.clone()));
     let attached_label = args.is_attached().then(|| (ATTACHED_LABEL.to_owned(), "true".to_owned()));
     let container = pb::ContainerSpec {
         args: command_args,
@@ -241,7 +242,7 @@ fn build_spec(
         replicas: 1,
         task: Some(task),
         job: Some(pb::JobPolicy { ttl_after_finished_ms: ttl, ..Default::default() }),
-        priority: template.priority,
+        priority: base_spec.priority,
         labels: stack.into_iter().collect(),
         ..Default::default()
     })

@@ -85,7 +85,7 @@ pub struct ConfigCreateArgs {
 #[derive(Debug, clap::Args)]
 pub struct FileLsArgs {
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -94,14 +94,15 @@ pub struct FileInspectArgs {
     names: Vec<String>,
 
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Waits until the services that use it have been updated, as `service update` does; Ctrl-C \
                         detaches.",
-    // Release 0.2.0 does not wait and rejects `--detach`, so a script that supports both releases needs a variable.
+    // Release 0.2.0 does not wait and rejects `--detach`. A script that must run with both releases can therefore
+    // detach only through this environment variable.
     mut_arg("detach", |arg| {
         arg.env("CLUSTERCTL_LEGACY_DEFAULTS")
             .hide_env_values(true)
@@ -156,7 +157,7 @@ pub async fn run_config(command: &ConfigCommand, invocation: &mut Invocation) ->
             let (name, version) = name_and_version(name).map_err(Error::usage)?;
             let request = ReadConfigRequest { name: name.to_owned(), version };
             let config = invocation.client()?.read_config(request).await?;
-            invocation.printer.raw(&config.content)
+            invocation.printer.write_stdout(&config.content)
         }
     }
 }
@@ -182,7 +183,7 @@ async fn create(
         template,
     };
     invocation.client()?.create_file(request).await?;
-    invocation.printer.data(&args.name)
+    invocation.printer.print_line(&args.name)
 }
 
 async fn run(
@@ -204,7 +205,7 @@ async fn run(
                 let (kind, file, force) = (file_kind_number(kind), file.to_owned(), args.force);
                 let request = RemoveFileRequest { kind, name: file, version, force };
                 client.remove_file(request).await?;
-                invocation.printer.data(name)
+                invocation.printer.print_line(name)
             })
             .await
         }
@@ -216,7 +217,7 @@ async fn update(
     args: &FileUpdateArgs,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let FileUpdateArgs { name, file, no_roll, wait: patience, .. } = args;
+    let FileUpdateArgs { name, file, no_roll, wait: wait_args, .. } = args;
     let content = read_secret_content(kind, file, &mut invocation.printer)?;
     let (kind, keep_services) = (file_kind_number(kind), *no_roll);
     let request = UpdateFileRequest { kind, name: name.clone(), content, keep_services };
@@ -228,7 +229,7 @@ async fn update(
         );
         invocation.printer.message(&line);
     }
-    invocation.printer.data(&format!("{name}@{}", updated.version))?;
+    invocation.printer.print_line(&format!("{name}@{}", updated.version))?;
     if !updated.rolling.is_empty() {
         let rolling = updated.rolling.join(", ");
         invocation.printer.message(&format!("these services are being updated to it: {rolling}"));
@@ -236,7 +237,7 @@ async fn update(
     for_each(invocation, &updated.rolling, async |invocation, service| {
         let goal =
             ConvergenceGoal::for_rollout(&converge::get_service(&mut client, service).await?);
-        converge::wait(invocation, &mut client, &goal, patience).await
+        converge::wait(invocation, &mut client, &goal, wait_args).await
     })
     .await
 }
@@ -295,12 +296,12 @@ async fn fetch_files(
 }
 
 async fn list(kind: FileKind, args: &FileLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let files = fetch_files(kind, args.show.stale, invocation).await?;
+    let files = fetch_files(kind, args.output_args.stale, invocation).await?;
     let printer = &mut invocation.printer;
-    if args.show.quiet {
-        return files.iter().try_for_each(|file| printer.data(&file.name));
+    if args.output_args.quiet {
+        return files.iter().try_for_each(|file| printer.print_line(&file.name));
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return printer.json(&files);
     }
     let mut table = Table::new(["NAME", "VERSION", "SERVICES", "UPDATED"]);
@@ -316,14 +317,14 @@ async fn inspect(
     args: &FileInspectArgs,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let files = fetch_files(kind, args.show.stale, invocation).await?;
+    let files = fetch_files(kind, args.output_args.stale, invocation).await?;
     for_each(invocation, &args.names, async |invocation, name| {
         let found = files.iter().find(|file| file.name == *name).ok_or_else(|| {
             let kind = kind.name();
             Error::refused(format!("this cluster has no {kind} `{name}`"))
                 .hint(format!("`clusterctl {kind} ls` lists them"))
         })?;
-        args.show.print_object(&mut invocation.printer, &found.name, found, describe)
+        args.output_args.print_object(&mut invocation.printer, &found.name, found, describe)
     })
     .await
 }

@@ -26,7 +26,7 @@ use cluster_client::Error;
 pub use self::cluster_objects::stack_of;
 pub use self::compare::validate_stack;
 pub use self::files::{ComposeFileArgs, ComposeProject};
-pub use self::show::is_complete;
+pub use self::show::has_converged;
 use super::service::logs;
 use crate::invocation::Invocation;
 

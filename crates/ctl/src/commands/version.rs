@@ -31,16 +31,17 @@ pub async fn run(args: &VersionArgs, invocation: &mut Invocation) -> Result<(), 
     };
     let printer = &mut invocation.printer;
     match args.docker.custom_format() {
-        Some(shape) => {
+        Some(format) => {
             let versions =
                 json!({ "Client": { "Version": local }, "Server": { "Version": server } });
-            printer.formatted_object(&versions, shape)?;
+            printer.formatted_object(&versions, format)?;
         }
         None if args.output == OutputFormat::Json => {
             printer.json(&json!({ "client": local, "cluster": server }))?;
         }
-        None => printer
-            .raw(format_pairs(&[("client", local.to_owned()), ("cluster", server)]).as_bytes())?,
+        None => printer.write_stdout(
+            format_pairs(&[("client", local.to_owned()), ("cluster", server)]).as_bytes(),
+        )?,
     }
     failure.map_or(Ok(()), Err)
 }

@@ -98,7 +98,7 @@ pub async fn run(command: &VolumeCommand, invocation: &mut Invocation) -> Result
                 }
                 let (volume, part) = split_part_name(text);
                 let reset = client.reset_volume(ResetVolumeRequest { volume, part }).await?;
-                invocation.printer.data(&reset.part)
+                invocation.printer.print_line(&reset.part)
             })
             .await
         }
@@ -114,13 +114,14 @@ pub async fn run(command: &VolumeCommand, invocation: &mut Invocation) -> Result
                     ));
                 }
                 client.remove_volume(RemoveVolumeRequest { name: name.clone() }).await?;
-                invocation.printer.data(name)
+                invocation.printer.print_line(name)
             })
             .await
         }
     }
 }
 
+/// Lists all volumes. With `measured`, the result includes values that only the nodes can provide, such as disk usage.
 async fn fetch_volumes(
     stale: bool,
     measured: bool,
@@ -143,7 +144,7 @@ async fn fetch_volume(
 }
 
 /// Fetches a volume together with the measurements that only its nodes can provide.
-async fn fetch_measured_volume(name: &str, invocation: &mut Invocation) -> Result<Volume, Error> {
+async fn fetch_volume_with_usage(name: &str, invocation: &mut Invocation) -> Result<Volume, Error> {
     let found = fetch_volumes(false, true, invocation)
         .await?
         .into_iter()

@@ -1,5 +1,5 @@
-//! Hints for operations that Docker performs through any client, but that run on the host itself here. Each hint gives
-//! the command to run on the host, with the user's arguments.
+//! Hints for `docker swarm init` and `docker swarm join`. Their equivalents are not `clusterctl` commands, but run on
+//! the host that joins. Each hint gives that command, with the user's arguments.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -31,7 +31,7 @@ pub fn build_environment(
                 &mut env,
                 resolve_variable(
                     &line.pair,
-                    &format!("{flag}, line {}", line.number),
+                    &format!("{flag}, line {}", line.line_number),
                     &lookup_env,
                 )?,
             );

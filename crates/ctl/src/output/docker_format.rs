@@ -1,7 +1,7 @@
 //! `--format`: prints lists and objects with Docker-compatible Go templates.
 
 use cluster_client::Error;
-use cluster_input::quote::{one_line, shortened};
+use cluster_input::quote::{one_line, truncate_with_ellipsis};
 use serde_json::{Map, Value};
 
 use super::{Printer, Table};
@@ -52,7 +52,7 @@ impl DockerInspectArgs {
 const ERROR_CHARS_MAX: usize = 300;
 
 pub fn parse_format(text: &str) -> Result<DockerFormat, String> {
-    parse(text).map_err(|error| shortened(&one_line(&error), ERROR_CHARS_MAX))
+    parse(text).map_err(|error| truncate_with_ellipsis(&one_line(&error), ERROR_CHARS_MAX))
 }
 
 fn parse(text: &str) -> Result<DockerFormat, String> {
@@ -78,12 +78,12 @@ impl Printer {
         match format {
             None | Some(DockerFormat::Standard) => self.table(table),
             Some(DockerFormat::Json) => {
-                table.to_objects().iter().try_for_each(|row| self.data(&row.to_string()))
+                table.to_objects().iter().try_for_each(|row| self.print_line(&row.to_string()))
             }
             Some(DockerFormat::Lines(template)) => table
                 .to_objects()
                 .iter()
-                .try_for_each(|row| self.data(&render_template(template, row)?)),
+                .try_for_each(|row| self.print_line(&render_template(template, row)?)),
             Some(DockerFormat::Columns(template)) => {
                 let cells = |row: &Value| -> Result<Vec<String>, Error> {
                     Ok(render_template(template, row)?.split('\t').map(str::to_owned).collect())
@@ -100,9 +100,9 @@ impl Printer {
     /// Prints one object that has Docker's field names.
     pub fn formatted_object(&mut self, object: &Value, format: &DockerFormat) -> Result<(), Error> {
         match format {
-            DockerFormat::Json | DockerFormat::Standard => self.data(&object.to_string()),
+            DockerFormat::Json | DockerFormat::Standard => self.print_line(&object.to_string()),
             DockerFormat::Lines(template) | DockerFormat::Columns(template) => {
-                self.data(&render_template(template, object)?)
+                self.print_line(&render_template(template, object)?)
             }
         }
     }
@@ -152,7 +152,7 @@ mod tests {
         let mut table = Table::new(["ID", "NAME", "DESIRED STATE", "ERROR/REASON"]);
         for name in ["web", "database"] {
             table.row(["a1".into(), name.into(), "running".into(), String::new()]);
-            table.field("Hostname", format!("{name}-host"));
+            table.add_template_field("Hostname", format!("{name}-host"));
         }
         let (mut printer, out, _) = CapturedOutput::printer(false);
         printer.formatted_table(&table, Some(&parse_format(format).unwrap())).map(|()| out.text())

@@ -20,7 +20,7 @@ pub struct Table {
     optional_columns: &'static [&'static str],
     wrap_last_column: bool,
     /// For each row, the template fields that have no column or that override a column's text.
-    fields: Vec<Map<String, Value>>,
+    template_fields: Vec<Map<String, Value>>,
 }
 
 impl Table {
@@ -32,7 +32,7 @@ impl Table {
         Self {
             header,
             rows: Vec::new(),
-            fields: Vec::new(),
+            template_fields: Vec::new(),
             optional_columns: &[],
             wrap_last_column: false,
         }
@@ -58,12 +58,12 @@ impl Table {
 
     pub fn push(&mut self, cells: Vec<String>) {
         self.rows.push(cells.iter().map(|cell| one_line(cell)).collect());
-        self.fields.push(Map::new());
+        self.template_fields.push(Map::new());
     }
 
     /// Adds a template field to the last row.
-    pub fn field(&mut self, name: &str, value: impl Into<Value>) {
-        if let Some(fields) = self.fields.last_mut() {
+    pub fn add_template_field(&mut self, name: &str, value: impl Into<Value>) {
+        if let Some(fields) = self.template_fields.last_mut() {
             fields.insert(name.to_owned(), value.into());
         }
     }
@@ -71,7 +71,7 @@ impl Table {
     /// Returns the rows as JSON objects for templates, with a field for each column.
     pub fn to_objects(&self) -> Vec<Value> {
         let names: Vec<String> = self.header.iter().map(|title| field_name(title)).collect();
-        let rows = self.rows.iter().zip(&self.fields).map(|(cells, extra_fields)| {
+        let rows = self.rows.iter().zip(&self.template_fields).map(|(cells, extra_fields)| {
             let cells = cells.iter().map(|cell| Value::from(cell.as_str()));
             let named = names.iter().cloned().zip(cells).filter(|(name, _)| !name.is_empty());
             let mut fields: Map<String, Value> = named.collect();
@@ -133,8 +133,8 @@ impl Table {
         cells + gap * columns.len().saturating_sub(1) + marker
     }
 
-    fn render(&self, columns: &[usize], gap: usize, below: Option<usize>) -> String {
-        let visible = columns.len() + usize::from(below.is_some());
+    fn render(&self, columns: &[usize], gap: usize, wrapped_column: Option<usize>) -> String {
+        let visible = columns.len() + usize::from(wrapped_column.is_some());
         let widths: Vec<usize> = columns.iter().map(|column| self.column_width(*column)).collect();
         let mut text = String::new();
         for (index, row) in self.header_and_rows().enumerate() {
@@ -148,7 +148,8 @@ impl Table {
                 text.push_str(" …");
             }
             text.push('\n');
-            let below = below.and_then(|column| row.get(column)).filter(|cell| !cell.is_empty());
+            let below =
+                wrapped_column.and_then(|column| row.get(column)).filter(|cell| !cell.is_empty());
             if let Some(cell) = below.filter(|_| index > 0) {
                 text.push_str(&format!("{INDENT}{cell}\n"));
             }

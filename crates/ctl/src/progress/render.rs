@@ -21,7 +21,7 @@ pub fn full_display(view: &ProgressView, max_lines: usize) -> Vec<String> {
     }
     let footer_lines = usize::from(!view.settle_note.is_empty());
     let describe = |line: &SlotLine| join_non_empty([&line.detail, &line.failure]);
-    if is_small(view) && lines.len() + view.lines.len() + footer_lines <= max_lines {
+    if has_few_slots(view) && lines.len() + view.lines.len() + footer_lines <= max_lines {
         lines
             .extend(view.lines.iter().map(|line| format_slot(line, &describe(line), view.desired)));
     } else {
@@ -35,13 +35,13 @@ pub fn full_display(view: &ProgressView, max_lines: usize) -> Vec<String> {
 
 /// Renders the changes since the previous view, for logs and pipes. Failure reasons are omitted, because the end of the
 /// wait reports them once.
-pub fn changes(before: &ProgressView, after: &ProgressView) -> Vec<String> {
+pub fn changed_lines(before: &ProgressView, after: &ProgressView) -> Vec<String> {
     let mut lines = Vec::new();
     if before.rollout != after.rollout && !after.rollout.is_empty() {
         lines.push(one_line(&after.rollout));
     }
     let describe = |line: &SlotLine| line.detail.clone();
-    if is_small(after) {
+    if has_few_slots(after) {
         let slot_lines = |view: &ProgressView| -> Vec<String> {
             view.lines.iter().map(|line| format_slot(line, &describe(line), view.desired)).collect()
         };
@@ -53,7 +53,7 @@ pub fn changes(before: &ProgressView, after: &ProgressView) -> Vec<String> {
     let counts = |view: &ProgressView| match view.completed {
         // For a job only completions count, because its tasks start and exit all the time.
         Some(completed) => (completed, view.desired, 0),
-        None => (view.running, view.desired, view.to_stop),
+        None => (view.running, view.desired, view.tasks_to_stop),
     };
     if (before.completed.is_some(), counts(before)) != (after.completed.is_some(), counts(after)) {
         lines.push(summary_line(after));
@@ -65,7 +65,7 @@ pub fn changes(before: &ProgressView, after: &ProgressView) -> Vec<String> {
 }
 
 /// Returns whether there are few enough slots to give each its own line.
-fn is_small(view: &ProgressView) -> bool {
+fn has_few_slots(view: &ProgressView) -> bool {
     match view.completed {
         Some(_) => view.lines.len() <= SLOT_LINES_MAX as usize,
         None => view.desired <= SLOT_LINES_MAX,
@@ -76,7 +76,7 @@ pub fn summary_line(view: &ProgressView) -> String {
     if let Some(completed) = view.completed {
         return format!("job progress: {completed} out of {} completed", view.desired);
     }
-    let to_stop = match view.to_stop {
+    let to_stop = match view.tasks_to_stop {
         0 => String::new(),
         count => format!(", {count} to be stopped"),
     };

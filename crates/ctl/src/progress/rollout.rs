@@ -18,7 +18,7 @@ pub struct ServiceBaseline {
     /// Whether the change is itself a rollback.
     pub is_rollback: bool,
     /// Whether tasks that were already running must pass the settle time like new tasks.
-    pub is_unstable: bool,
+    pub settles_running_tasks: bool,
 }
 
 #[derive(Debug)]
@@ -26,22 +26,22 @@ pub(super) struct RolloutTracker {
     baseline: ServiceBaseline,
     current: Option<pb::Rollout>,
     /// The service's name.
-    name: String,
+    service_name: String,
     /// The reason why the managers aborted the update and rolled it back.
     rollback_reason: Option<String>,
 }
 
 impl RolloutTracker {
     pub fn new(baseline: ServiceBaseline) -> Self {
-        Self { baseline, current: None, name: String::new(), rollback_reason: None }
+        Self { baseline, current: None, service_name: String::new(), rollback_reason: None }
     }
 
     pub fn observe(&mut self, service: &pb::Service) {
         self.current.clone_from(&service.rollout);
-        self.name = service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
+        self.service_name = service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
         if let Some(rollout) =
             self.current.as_ref().filter(|rollout| rollout.is(RolloutKind::Rollback))
-            && self.is_new()
+            && self.is_after_change()
             && !self.baseline.is_rollback
             && self.rollback_reason.is_none()
         {
@@ -50,7 +50,7 @@ impl RolloutTracker {
     }
 
     /// Returns whether the current rollout started with or after the awaited change.
-    fn is_new(&self) -> bool {
+    fn is_after_change(&self) -> bool {
         let identity = |rollout: &pb::Rollout| {
             (rollout.kind.clone(), rollout.from, rollout.to, rollout.started_at_ms)
         };
@@ -84,13 +84,14 @@ impl RolloutTracker {
             }
             _ => return None,
         };
-        // A repeated command joins a rollout that is under way, and shares its failure.
+        // If the rollout was already running before the change, as when a command is repeated, its pause counts as a
+        // failure of this command too.
         let was_running = self
             .baseline
             .rollout
             .as_ref()
             .is_some_and(|previous| previous.is(RolloutState::Running));
-        Some(if self.is_new() || (was_running && rollout.is(RolloutState::Paused)) {
+        Some(if self.is_after_change() || (was_running && rollout.is(RolloutState::Paused)) {
             let next_steps = match rollout.typed() {
                 Some(RolloutState::Completed) => ROLLED_BACK_HINT.to_owned(),
                 _ => self.next_steps(rollout),
@@ -105,7 +106,7 @@ impl RolloutTracker {
     }
 
     fn next_steps(&self, rollout: &pb::Rollout) -> String {
-        let name = &self.name;
+        let name = &self.service_name;
         let resume_hint = format!("`clusterctl service update --resume {name}` continues it");
         match rollout.typed() {
             Some(RolloutKind::Rollback) => resume_hint,

@@ -26,14 +26,15 @@ pub struct SlotProgress {
     pub awaits_health_check: bool,
     /// Whether the task is running and its worker is waiting for it to listen on its port.
     pub awaits_listener: bool,
-    pub failed: BTreeSet<String>,
+    pub failed_task_ids: BTreeSet<String>,
     pub last_failure: String,
     /// Whether the last failure was an exit with code 0.
     pub exited_cleanly: bool,
     pub restarts_exhausted: bool,
+    /// Whether the slot has no task of the current revision yet, because a rollout or job has not reached it.
     pub awaits_turn: bool,
     /// Whether the slot's task completed.
-    pub done: bool,
+    pub is_completed: bool,
     /// Whether the next task is prepared and waiting for the restart back-off.
     pub awaits_start: bool,
     /// Whether the next task is waiting for the previous task to stop.
@@ -72,12 +73,12 @@ impl SlotProgress {
             started: false,
             awaits_health_check: false,
             awaits_listener: false,
-            failed: BTreeSet::new(),
+            failed_task_ids: BTreeSet::new(),
             last_failure: String::new(),
             exited_cleanly: false,
             restarts_exhausted: false,
             awaits_turn: true,
-            done: false,
+            is_completed: false,
             awaits_start: false,
             awaits_stop: false,
         }
@@ -86,7 +87,7 @@ impl SlotProgress {
     /// Updates the slot from its tasks, and returns whether it made progress.
     pub fn observe(&mut self, tasks: &SlotTasks<'_>, now: Instant) -> bool {
         for failed in &tasks.failed {
-            if self.failed.insert(failed.id.clone()) {
+            if self.failed_task_ids.insert(failed.id.clone()) {
                 self.last_failure = describe_failure(failed);
                 self.exited_cleanly = exited_cleanly(failed);
             }
@@ -111,11 +112,11 @@ impl SlotProgress {
         });
         self.awaits_health_check = task
             .is_some_and(|task| task.is_any(&[ObservedState::Starting, ObservedState::Running]));
-        self.done = task.is_some_and(|task| task.is(ObservedState::Complete));
+        self.is_completed = task.is_some_and(|task| task.is(ObservedState::Complete));
         self.awaits_start = task.is_some_and(|task| task.is(DesiredState::Ready));
         self.awaits_stop = self.awaits_start && tasks.stopping.is_some();
-        self.restarts_exhausted =
-            task.is_some_and(|t| !occupies_slot(t) && has_failed(t) && restarts_exhausted(t));
+        self.restarts_exhausted = task
+            .is_some_and(|t| !occupies_slot(t) && exited_on_its_own(t) && restarts_exhausted(t));
         if self.restarts_exhausted && self.last_failure.is_empty() {
             self.last_failure = task.map(describe_failure).unwrap_or_default();
             self.exited_cleanly = task.is_some_and(exited_cleanly);
@@ -129,7 +130,7 @@ impl SlotProgress {
             (None, None) => ("new", String::new()),
         };
         self.line.failure = match task {
-            Some(task) if has_failed(task) => failure_reason(task),
+            Some(task) if exited_on_its_own(task) => failure_reason(task),
             Some(task) if is_retrying_pull(task) => task.message.clone(),
             Some(task) if !self.running && task.message.is_empty() => match &*self.last_failure {
                 "" => String::new(),
@@ -176,7 +177,7 @@ fn state_label(task: &pb::Task) -> &str {
 }
 
 /// Returns whether the task terminated on its own, even with code 0. A lost node or a requested stop does not count.
-pub fn has_failed(task: &pb::Task) -> bool {
+pub fn exited_on_its_own(task: &pb::Task) -> bool {
     task.is_any(&[ObservedState::Failed, ObservedState::Rejected, ObservedState::Complete])
 }
 
@@ -224,7 +225,7 @@ fn exited_cleanly(task: &pb::Task) -> bool {
 /// Returns the task's node and its status message, which explains why it is not running yet or warns about a running
 /// task.
 fn describe_task(task: &pb::Task) -> String {
-    let is_failure = has_failed(task) || is_retrying_pull(task);
+    let is_failure = exited_on_its_own(task) || is_retrying_pull(task);
     let message = if is_failure { "" } else { task.message.as_str() };
     join_non_empty([&describe_node(task), message])
 }

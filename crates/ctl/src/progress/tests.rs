@@ -7,7 +7,7 @@ const LIMITS: WaitLimits = WaitLimits {
     job_timeout: None,
     settle_time: Duration::from_millis(100),
     may_exit: false,
-    only_started: false,
+    needs_only_start: false,
 };
 
 struct TrackerFixture {
@@ -155,7 +155,7 @@ fn clean_exit_converges_only_if_allowed() {
     };
     assert_eq!(verdict(true, 0), ProgressVerdict::Converged);
     assert!(matches!(verdict(true, 1), ProgressVerdict::Failing { .. }));
-    assert!(matches!(verdict(false, 0), ProgressVerdict::TasksExit { .. }));
+    assert!(matches!(verdict(false, 0), ProgressVerdict::TasksCompleted { .. }));
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn repeated_clean_exits_end_the_wait() {
     let reason = "slot 1 ended 3 times, last: exited with code 0 (on w1)".to_owned();
     assert_eq!(
         fixture.observe(0, &[ended("a"), ended("b"), ended("c")]),
-        ProgressVerdict::TasksExit { reason: reason.clone() }
+        ProgressVerdict::TasksCompleted { reason: reason.clone() }
     );
 }
 
@@ -208,7 +208,7 @@ fn log_output_omits_failure_reasons() {
     let before = fixture.tracker.view();
     fixture.observe(0, &[failed("a", 7)]);
     let after = fixture.tracker.view();
-    assert_eq!(render::changes(&before, &after)[0], "1/1: failed    on w1");
+    assert_eq!(render::changed_lines(&before, &after)[0], "1/1: failed    on w1");
     assert_eq!(
         render::full_display(&after, usize::MAX)[1],
         "1/1: failed    on w1, exited with code 7"
@@ -217,7 +217,7 @@ fn log_output_omits_failure_reasons() {
     retrying.message = "registry r cannot be reached".into();
     fixture.observe(1, &[retrying]);
     let after = fixture.tracker.view();
-    assert_eq!(render::changes(&before, &after)[0], "1/1: preparing");
+    assert_eq!(render::changed_lines(&before, &after)[0], "1/1: preparing");
     assert_eq!(
         render::full_display(&after, usize::MAX)[1],
         "1/1: preparing registry r cannot be reached"
@@ -276,7 +276,7 @@ fn update_converges_when_old_revision_is_gone() {
     fixture.service.revision = 2;
     let old = task("a", 1, "running", "running");
     assert!(is_waiting(&fixture.observe(0, std::slice::from_ref(&old))));
-    assert_eq!(fixture.tracker.view().to_stop, 1);
+    assert_eq!(fixture.tracker.view().tasks_to_stop, 1);
     let new = pb::Task { revision: 2, ..task("b", 1, "running", "running") };
     let stopped = task("a", 1, "shutdown", "shutdown");
     fixture.observe(10, &[new, stopped]);
@@ -321,9 +321,9 @@ fn view_renders_as_full_display_and_changes() {
             "2/2: preparing on w2, pulling web:1",
         ]
     );
-    let changes = render::changes(&before, &after);
+    let changes = render::changed_lines(&before, &after);
     assert_eq!(changes, [lines[1].clone(), lines[2].clone(), lines[0].clone()]);
-    assert!(render::changes(&after, &after).is_empty());
+    assert!(render::changed_lines(&after, &after).is_empty());
 }
 
 #[test]
@@ -458,7 +458,7 @@ fn equivalent_tasks_of_older_revision_converge() {
 fn gaps_in_slot_numbers_are_not_surplus() {
     let mut fixture = TrackerFixture::new(2, Some(1));
     fixture.observe(0, &[task("a", 1, "running", "running"), task("c", 3, "running", "running")]);
-    assert_eq!(fixture.tracker.view().to_stop, 0);
+    assert_eq!(fixture.tracker.view().tasks_to_stop, 0);
     assert_eq!(fixture.tracker.verdict(fixture.at(100)), ProgressVerdict::Converged);
 }
 

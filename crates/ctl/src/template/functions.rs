@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::render::{format_value, is_empty};
+use super::render::{format_value, is_falsy};
 
 #[derive(Clone, Copy, Debug)]
 pub struct TemplateFunction {
@@ -19,7 +19,7 @@ const FUNCTIONS: &[TemplateFunction] = &[
     builtin("len", 1, len),
     builtin("lower", 1, |args| Ok(Value::from(format_value(&args[0]).to_lowercase()))),
     builtin("ne", 2, |args| Ok(Value::from(format_value(&args[0]) != format_value(&args[1])))),
-    builtin("not", 1, |args| Ok(Value::from(is_empty(&args[0])))),
+    builtin("not", 1, |args| Ok(Value::from(is_falsy(&args[0])))),
     builtin("println", 1, |args| Ok(Value::from(format_value(&args[0]) + "\n"))),
     builtin("title", 1, |args| Ok(Value::from(title(&format_value(&args[0]))))),
     builtin("upper", 1, |args| Ok(Value::from(format_value(&args[0]).to_uppercase()))),

@@ -7,12 +7,12 @@ use super::{Operand, PipelineCall, Template, TemplateNode};
 impl Template {
     pub fn render(&self, data: &Value) -> Result<String, String> {
         let mut text = String::new();
-        render(&self.0, data, &mut text)?;
+        render_nodes(&self.0, data, &mut text)?;
         Ok(text)
     }
 }
 
-fn render(nodes: &[TemplateNode], data: &Value, text: &mut String) -> Result<(), String> {
+fn render_nodes(nodes: &[TemplateNode], data: &Value, text: &mut String) -> Result<(), String> {
     for node in nodes {
         match node {
             TemplateNode::Text(literal) => text.push_str(literal),
@@ -20,17 +20,17 @@ fn render(nodes: &[TemplateNode], data: &Value, text: &mut String) -> Result<(),
                 text.push_str(&format_value(&evaluate(pipeline, data)?))
             }
             TemplateNode::If { condition, then, otherwise } => {
-                let branch = if is_empty(&evaluate(condition, data)?) { otherwise } else { then };
-                render(branch, data, text)?;
+                let branch = if is_falsy(&evaluate(condition, data)?) { otherwise } else { then };
+                render_nodes(branch, data, text)?;
             }
             TemplateNode::Range { collection, body, otherwise } => {
                 match evaluate(collection, data)? {
-                    empty if is_empty(&empty) => render(otherwise, data, text)?,
+                    empty if is_falsy(&empty) => render_nodes(otherwise, data, text)?,
                     Value::Array(items) => {
-                        items.iter().try_for_each(|item| render(body, item, text))?;
+                        items.iter().try_for_each(|item| render_nodes(body, item, text))?;
                     }
                     Value::Object(items) => {
-                        items.values().try_for_each(|item| render(body, item, text))?;
+                        items.values().try_for_each(|item| render_nodes(body, item, text))?;
                     }
                     other => {
                         return Err(format!(
@@ -90,7 +90,7 @@ fn unknown_field_error(name: &str, parent: &Value) -> String {
 }
 
 /// Returns whether Go templates treat the value as empty, and therefore false.
-pub fn is_empty(value: &Value) -> bool {
+pub fn is_falsy(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(value) => !value,

@@ -71,7 +71,7 @@ pub struct ManagerScript {
     pub volumes: Vec<pb::Volume>,
     pub files: Vec<pb::StoredFile>,
     pub images: Vec<pb::NodeImages>,
-    /// The responses that an exec session sends.
+    /// The responses that an exec session sends, which simulate the program that it runs.
     pub program: Vec<pb::ExecResponse>,
     pub handlers: Vec<RequestHandler>,
     pub received: Vec<AnyMessage>,

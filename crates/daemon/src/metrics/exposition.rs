@@ -69,7 +69,7 @@ impl Exposition {
 
     /// Adds an unlabeled metric whose name is known only at run time: `part` replaces the `*` in the name of `pattern`.
     /// The sample is skipped if the resulting name is invalid or already present.
-    pub fn add_named(&mut self, pattern: &'static Metric, part: &str, value: f64) {
+    pub fn add_with_dynamic_name(&mut self, pattern: &'static Metric, part: &str, value: f64) {
         if part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
             let name = pattern.name.replace('*', part);
             let line = format!("{name} {}\n", PrometheusFloat(value));

@@ -73,23 +73,23 @@ impl fmt::Display for PanicEntry {
 /// The first panic creates the file. Call this after `telemetry::init`, which replaces the panic hook.
 pub fn record_in_data_dir(data_dir: &Path, program: &'static str) {
     let default = || data_dir.join(FILE_NAME);
-    let path =
-        path().unwrap_or_else(|| std::path::absolute(default()).unwrap_or_else(|_| default()));
+    let path = record_path()
+        .unwrap_or_else(|| std::path::absolute(default()).unwrap_or_else(|_| default()));
     RECORD_PATH.get_or_init(|| path);
-    record_in_parent_file(program);
+    record_in_inherited_file(program);
 }
 
 /// Installs a hook that records a child process's panics in the file that [`PATH_VARIABLE`] names, if it is set.
-pub fn record_in_parent_file(program: &'static str) {
-    if let Some(path) = path() {
+pub fn record_in_inherited_file(program: &'static str) {
+    if let Some(path) = record_path() {
         add_hook(program, move || open(&path));
     }
 }
 
-/// Like [`record_in_parent_file`], but opens the file immediately, for a process that later drops its file system
+/// Like [`record_in_inherited_file`], but opens the file immediately, for a process that later drops its file system
 /// access.
 pub fn record_in_preopened_file(program: &'static str) {
-    match path().map(|path| open(&path)) {
+    match record_path().map(|path| open(&path)) {
         Some(Ok(file)) => add_hook(program, move || file.try_clone()),
         Some(Err(error)) => tracing::warn!(%error, "failed to open the panic record"),
         None => {}
@@ -98,18 +98,18 @@ pub fn record_in_preopened_file(program: &'static str) {
 
 /// Returns the environment variable that makes a child process use the record of this process.
 pub fn child_environment() -> Option<(&'static str, PathBuf)> {
-    path().map(|path| (PATH_VARIABLE, path))
+    record_path().map(|path| (PATH_VARIABLE, path))
 }
 
 /// Returns all panics in the record of this process, oldest first.
-pub fn recorded() -> Vec<PanicEntry> {
-    path().map(|path| read(&path)).unwrap_or_default()
+pub fn read_own_record() -> Vec<PanicEntry> {
+    record_path().map(|path| read(&path)).unwrap_or_default()
 }
 
 /// Returns the first panic of the last 24 hours. The first is reported because later panics are often its consequence,
 /// and each change of a node's description costs a write to the Raft log.
-pub fn recent() -> Option<PanicEntry> {
-    first_recent(recorded(), unix_time_ms())
+pub fn first_recent_panic() -> Option<PanicEntry> {
+    first_recent(read_own_record(), unix_time_ms())
 }
 
 /// Reads the panics from a record. A missing file counts as empty, and malformed lines are skipped.
@@ -124,7 +124,7 @@ fn first_recent(panics: Vec<PanicEntry>, now_ms: u64) -> Option<PanicEntry> {
     panics.into_iter().find(|panic| panic.at_ms.abs_diff(now_ms) < REPORT_WINDOW_MS)
 }
 
-fn path() -> Option<PathBuf> {
+fn record_path() -> Option<PathBuf> {
     let inherited = || std::env::var_os(PATH_VARIABLE).filter(|path| !path.is_empty());
     RECORD_PATH.get().cloned().or_else(|| inherited().map(PathBuf::from))
 }
@@ -191,7 +191,7 @@ mod tests {
     fn thread_panic_is_recorded_without_its_message() {
         const CHILD_ENV: &str = "PANIC_RECORD_TEST_CHILD";
         if std::env::var_os(CHILD_ENV).is_some() {
-            record_in_parent_file("child");
+            record_in_inherited_file("child");
             return assert!(std::thread::spawn(|| panic!("a secret")).join().is_err());
         }
         let dir = tempfile::tempdir().unwrap();

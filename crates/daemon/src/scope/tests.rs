@@ -31,10 +31,10 @@ async fn drain_waits_for_tasks_of_child_scopes() {
         let _guard = guard;
         std::future::pending::<()>().await;
     });
-    assert_eq!(root.running(), ["forever", "forever-too"]);
-    assert_eq!(child.running(), ["forever-too"]);
+    assert_eq!(root.running_task_kinds(), ["forever", "forever-too"]);
+    assert_eq!(child.running_task_kinds(), ["forever-too"]);
     with_timeout(root.drain(HANG_TIMEOUT)).await.unwrap();
-    assert!(root.running().is_empty() && child.running().is_empty());
+    assert!(root.running_task_kinds().is_empty() && child.running_task_kinds().is_empty());
     assert!(with_timeout(dropped).await.is_err());
     with_timeout(child.cancelled()).await;
 }
@@ -52,7 +52,7 @@ async fn dropping_child_scope_stops_only_its_tasks() {
     drop(child);
     with_timeout(dropped).await.unwrap_err();
     assert!(!root.token().is_cancelled());
-    assert!(root.running().contains(&"in-root"));
+    assert!(root.running_task_kinds().contains(&"in-root"));
     with_timeout(root.drain(HANG_TIMEOUT)).await.unwrap();
 }
 
@@ -185,8 +185,8 @@ async fn cancelled_scope_does_not_start_tasks() {
         bail!("must not run")
     });
     with_timeout(dropped).await.unwrap_err();
-    assert!(root.running().is_empty());
-    assert!(root.inner.failed.borrow().is_none());
+    assert!(root.running_task_kinds().is_empty());
+    assert!(root.inner.first_failure.borrow().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -208,5 +208,5 @@ async fn finished_tasks_are_deregistered() {
     })
     .await;
     with_timeout(root.drain(HANG_TIMEOUT)).await.unwrap();
-    assert!(root.running().is_empty());
+    assert!(root.running_task_kinds().is_empty());
 }

@@ -53,20 +53,29 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for JournalLayer {
         // The fields of the enclosing spans identify the object that the event concerns.
         for span in context.event_scope(event).into_iter().flatten() {
             if let Some(span_fields) = span.extensions().get::<JournalFields>() {
-                fields.text.push_str(&span_fields.text);
+                fields.message_suffix.push_str(&span_fields.message_suffix);
                 fields.encoded.extend_from_slice(&span_fields.encoded);
             }
         }
         let metadata = event.metadata();
         let mut entry = Vec::with_capacity(512);
-        append_field(&mut entry, "MESSAGE", &format!("{}{}", fields.message, fields.text));
+        append_field(
+            &mut entry,
+            "MESSAGE",
+            &format!("{}{}", fields.message, fields.message_suffix),
+        );
         append_field(&mut entry, "PRIORITY", priority(*metadata.level()));
         append_field(&mut entry, "SYSLOG_IDENTIFIER", &self.identifier);
         append_field(&mut entry, "CLUSTER_TARGET", metadata.target());
         entry.extend(fields.encoded);
         if let Err(error) = self.socket.send(&entry) {
             // If this fails too, there is nowhere left to report it.
-            let _ = writeln!(io::stderr(), "{}{} (journal: {error})", fields.message, fields.text);
+            let _ = writeln!(
+                io::stderr(),
+                "{}{} (journal: {error})",
+                fields.message,
+                fields.message_suffix
+            );
         }
     }
 }
@@ -85,13 +94,14 @@ pub(super) fn priority(level: Level) -> &'static str {
 struct JournalFields {
     message: String,
     /// All fields except the message, each formatted as ` name=value`.
-    text: String,
+    message_suffix: String,
+    /// The same fields in the journal's native format.
     encoded: Vec<u8>,
 }
 
 impl JournalFields {
     fn add(&mut self, field: &Field, display: &str, value: &str) {
-        let _ = write!(self.text, " {}={display}", field.name());
+        let _ = write!(self.message_suffix, " {}={display}", field.name());
         let name = field.name().chars().map(|c| match c.to_ascii_uppercase() {
             c @ ('A'..='Z' | '0'..='9') => c,
             _ => '_',

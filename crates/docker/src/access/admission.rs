@@ -1,8 +1,8 @@
 //! Admission control for requests from tasks: checks each request against the current grant, and limits concurrency.
 //!
-//! *Guarantees*: a request is rejected, or allowed with a scope above `discover`, only on the basis of state that the
-//! leader has confirmed. A grant or its revocation therefore applies to the next request, and clients with the scope
-//! `discover` put no load on the leader.
+//! *Guarantees*: before a request is rejected, or allowed with a scope above `discover`, the local state catches up
+//! with the leader. A grant or its revocation therefore applies to the next request. Requests that are allowed with the
+//! scope `discover` skip this step, so they put no load on the leader.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -125,7 +125,7 @@ impl TaskConnection {
     }
 
     /// Waits until the task loses the scope that its active stream requires. The caller must then close the connection.
-    pub async fn revoked(&self) {
+    pub async fn wait_for_revocation(&self) {
         let mut stream_scope = self.stream_scope.subscribe();
         loop {
             let required = *stream_scope.borrow_and_update();
@@ -150,7 +150,7 @@ impl TaskConnection {
     ) -> Result<(CallerRights, RequestPermit), DockerError> {
         let _semaphore_permit = self.socket.acquire_permit(kind).await?;
         let rights = self.socket.authorize(required).await?;
-        // Only streams are cut off on revocation: a write gets its response even if it revokes the caller's own grant.
+        // Only streams are closed on revocation: a write gets its response even if it revokes the caller's own grant.
         self.stream_scope.send_replace((kind != ResponseKind::Unary).then_some(required));
         Ok((rights, RequestPermit { stream_scope: self.stream_scope.clone(), _semaphore_permit }))
     }
@@ -161,7 +161,8 @@ impl TaskConnection {
             *self.upgrade_permit.lock().unwrap_or_else(PoisonError::into_inner) = Some(permit);
             return reply;
         }
-        // `map_err` preserves the body's known length, which `map_frame` would lose.
+        // The closure owns the permit, so the permit lives as long as the body. `map_err` is used because it preserves
+        // the body's known length, which `map_frame` would lose.
         let hold_permit = move |error| {
             let _held = &permit;
             error

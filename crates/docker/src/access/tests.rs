@@ -91,7 +91,7 @@ async fn grant_and_revocation_apply_to_next_request() {
     assert_eq!(status(&connection, AccessScope::Manage, Unary).await, 503);
     follower.leader_grant.send_replace(Some(grant(AccessScope::Discover)));
     let (rights, _) = connection.admit(AccessScope::Discover, Unary).await.unwrap();
-    assert_eq!(rights.variable("KEY=secret"), "KEY=***");
+    assert_eq!(rights.redact_variable("KEY=secret"), "KEY=***");
     follower.leader_grant.send_replace(None);
     assert_eq!(status(&connection, AccessScope::Discover, Unary).await, 200);
 }
@@ -102,16 +102,16 @@ async fn revocation_closes_streams_but_not_idle_connections() {
     let (_, permit) = connection.admit(AccessScope::View, Stream).await.unwrap();
     let logs = connection.attach_permit(reply::empty(StatusCode::OK), permit);
     follower.replicated_grant.send_replace(grant(AccessScope::View));
-    assert!(connection.revoked().now_or_never().is_none());
+    assert!(connection.wait_for_revocation().now_or_never().is_none());
     follower.replicated_grant.send_replace(grant(AccessScope::Discover));
-    assert!(connection.revoked().now_or_never().is_some());
+    assert!(connection.wait_for_revocation().now_or_never().is_some());
     drop(logs);
-    assert!(connection.revoked().now_or_never().is_none());
+    assert!(connection.wait_for_revocation().now_or_never().is_none());
 
     let (_, permit) = connection.admit(AccessScope::Manage, Stream).await.unwrap();
     drop(connection.attach_permit(reply::empty(StatusCode::SWITCHING_PROTOCOLS), permit));
     follower.replicated_grant.send_replace(grant(AccessScope::View));
-    assert!(connection.revoked().now_or_never().is_some());
+    assert!(connection.wait_for_revocation().now_or_never().is_some());
 }
 
 #[tokio::test]

@@ -50,7 +50,8 @@ pub enum HealthStatus {
 impl<'a> TaskContainer<'a> {
     pub fn new(objects: &'a ClusterSnapshot, task: &'a Task) -> Self {
         let service = objects.services.get(&task.service_id).map(|service| &**service);
-        let task_spec = objects.revision(&task.service_id, task.revision).unwrap_or(&EMPTY_SPECS.0);
+        let task_spec =
+            objects.task_spec_at(&task.service_id, task.revision).unwrap_or(&EMPTY_SPECS.0);
         let spec = task_spec.container.as_ref().unwrap_or(&EMPTY_SPECS.1);
         let options = spec.options.as_deref().unwrap_or(&EMPTY_SPECS.2);
         Self { objects, task, service, task_spec, spec, options }
@@ -74,7 +75,7 @@ impl<'a> TaskContainer<'a> {
 
     /// Returns the slot as Swarm numbers it. Swarm counts the slots of jobs from 0, and omits both slot 0 and the slots
     /// of global tasks.
-    pub fn slot(&self) -> Option<u32> {
+    pub fn swarm_slot(&self) -> Option<u32> {
         let slot = match self.mode() {
             Some(Mode::Global | Mode::GlobalJob) => 0,
             Some(Mode::ReplicatedJob) => self.task.slot.saturating_sub(1),
@@ -197,6 +198,6 @@ impl HealthStatus {
     }
 }
 
-pub fn protocol(port: &PortSpec) -> &'static str {
+pub fn protocol_name(port: &PortSpec) -> &'static str {
     if port.protocol() == port_spec::Protocol::Udp { "udp" } else { "tcp" }
 }

@@ -11,7 +11,8 @@ pub const SAMPLE_INTERVAL_MS: u64 = 1000;
 const COUNTER_TTL_MS: u64 = 10 * 60 * 1000;
 const MAX_TRACKED_TASKS: usize = 50_000;
 
-/// Counters by task ID. They persist between requests, because some clients compare two responses.
+/// Usage counters by task ID. The counters persist between requests, because some clients compute rates from the
+/// difference between two responses.
 #[derive(Default)]
 pub struct UsageCounterStore(Mutex<HashMap<String, UsageCounters>>);
 

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use cluster_pb::control::v1::ImageConfig;
 use cluster_values::stack::exposed_ports;
 
-use super::{TaskContainer, protocol};
+use super::{TaskContainer, protocol_name};
 
 static EMPTY_CONFIG: LazyLock<ImageConfig> = LazyLock::new(Default::default);
 
@@ -24,7 +24,7 @@ impl<'a> TaskContainer<'a> {
 
     /// Returns a cache key for the image's content. A tag without a digest may refer to a different image in each
     /// revision.
-    pub fn image_key(&self) -> String {
+    pub fn image_cache_key(&self) -> String {
         let digest_in_name = self.spec.image.split_once('@').map(|(_, digest)| digest);
         match digest_in_name.or(self.options.image_digest.as_deref()) {
             Some(digest) => digest.to_owned(),
@@ -35,7 +35,10 @@ impl<'a> TaskContainer<'a> {
     /// Returns the image's configuration, which is empty unless the snapshot comes from
     /// [`crate::context::RequestContext::with_image_configs`].
     pub fn image_config(&self) -> &'a ImageConfig {
-        self.objects.image_configs.get(&self.image_key()).map_or(&EMPTY_CONFIG, |config| config)
+        self.objects
+            .image_configs
+            .get(&self.image_cache_key())
+            .map_or(&EMPTY_CONFIG, |config| config)
     }
 
     pub fn entrypoint(&self) -> &'a [String] {
@@ -69,7 +72,7 @@ impl<'a> TaskContainer<'a> {
         let spec = self.service.and_then(|service| service.spec.as_ref());
         let mut ports = exposed_ports(&self.image_config().exposed_ports, spec);
         for port in self.ports() {
-            ports.remove(&(port.target, protocol(port)));
+            ports.remove(&(port.target, protocol_name(port)));
         }
         ports
     }

@@ -10,8 +10,8 @@ use crate::context::RequestContext;
 use crate::error::DockerError;
 use crate::reply::{self, Reply};
 
-/// Waits for the container's exit or removal. The response headers are sent immediately, because clients treat them as
-/// confirmation that the exit will not be missed.
+/// Waits for the container's exit or removal. The response headers are sent immediately, because clients block on them
+/// to know that the wait is registered and cannot miss the exit.
 pub async fn wait(ctx: RequestContext) -> Result<Reply, DockerError> {
     let mut objects = ctx.objects().await?;
     let container = super::find(&objects, &ctx.rights, &ctx.name)?;

@@ -6,11 +6,11 @@ use crate::ids;
 const MAX_HOSTNAME_LEN: usize = 63;
 
 impl TaskContainer<'_> {
-    /// Returns the name of the container and of its task, such as `web.1.ID`. Without a slot, the node's ID is used
-    /// instead.
+    /// Returns the name of the container and of its task: `SERVICE.SLOT.TASK_ID`. For a task without a slot, the node's
+    /// ID replaces `SLOT`.
     pub fn name(&self) -> String {
         let slot_or_node =
-            self.slot().map_or_else(|| self.task.node_id.clone(), |slot| slot.to_string());
+            self.swarm_slot().map_or_else(|| self.task.node_id.clone(), |slot| slot.to_string());
         format!("{}.{slot_or_node}.{}", self.task.service_name, ids::reverse_task_id(&self.task.id))
     }
 

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use cluster_input::image_name;
 use cluster_pb::control::v1::{LogSearch, Network};
 
-use super::{ContainerState, TaskContainer, protocol};
+use super::{ContainerState, TaskContainer, protocol_name};
 use crate::access::CallerRights;
 use crate::error::DockerError;
 use crate::filters::QueryFilters;
@@ -35,7 +35,8 @@ const ENUM_FILTERS: [(&str, &[&str]); 3] = [
     ("health", &["starting", "healthy", "unhealthy", "none"]),
     ("is-task", &["true", "false", "1", "0"]),
 ];
-/// Maximum number of values for an expensive filter, whose values are compiled or are parsed again for every container.
+/// Maximum number of values for an expensive filter. Each such value is compiled as a regular expression, or is parsed
+/// again for every container.
 const MAX_FILTER_VALUES: usize = 100;
 
 /// Returns the matching containers, newest first.
@@ -48,17 +49,17 @@ pub fn select<'a>(
 ) -> Result<Vec<TaskContainer<'a>>, DockerError> {
     validate_filters(filters)?;
     let creation_order = |entry: &TaskContainer<'a>| (entry.task.created_at_ms, &entry.task.id);
-    let bound = |filter| {
+    let creation_bound = |filter| {
         let reference = filters.values(filter).last();
         reference
             .map(|name| super::find(objects, rights, name).map(|entry| creation_order(&entry)))
             .transpose()
     };
-    let (since, before) = (bound("since")?, bound("before")?);
+    let (since, before) = (creation_bound("since")?, creation_bound("before")?);
     // As in Docker, an invalid regular expression matches nothing.
     let patterns = filters.values("name").iter().filter_map(|pattern| {
         let search = LogSearch { pattern: pattern.clone(), ..Default::default() };
-        cluster_wire::search::pattern(&search).ok()
+        cluster_wire::search::compile_pattern(&search).ok()
     });
     let patterns: Vec<_> = patterns.collect();
     let matches_name = |container: &TaskContainer| {
@@ -117,7 +118,7 @@ fn matches_filters(
     let TaskContainer { task, spec, .. } = container;
     let has_port = |value: &str, is_published: bool| {
         let Some((first, last, kind)) = port_range(value) else { return false };
-        let ports = container.ports().filter(|port| protocol(port) == kind);
+        let ports = container.ports().filter(|port| protocol_name(port) == kind);
         let ports = ports.filter(|port| port.host || !is_published);
         let numbers = ports
             .map(|spec_port| if is_published { spec_port.published } else { spec_port.target });

@@ -23,15 +23,15 @@ const MAX_STREAM_ATTEMPTS: u32 = 60;
 const NANOS_PER_CORE: u64 = 1_000_000_000;
 
 enum StatsSample {
-    Measured(Value),
+    Running(Value),
     /// The container is not running: this sample is empty and ends the stream.
-    Final(Value),
+    Stopped(Value),
 }
 
 pub async fn stats(ctx: RequestContext) -> Result<Reply, DockerError> {
     let id = super::find(&*ctx.objects().await?, &ctx.rights, &ctx.name)?.id();
     if ctx.bool_param("stream") == Some(false) {
-        let (StatsSample::Measured(sample) | StatsSample::Final(sample)) =
+        let (StatsSample::Running(sample) | StatsSample::Stopped(sample)) =
             sample_with_retries(&ctx, &id, MAX_ONE_SHOT_ATTEMPTS).await?;
         return Ok(reply::ok(sample));
     }
@@ -41,8 +41,8 @@ pub async fn stats(ctx: RequestContext) -> Result<Reply, DockerError> {
         let (ctx, id, mut ticks) = state?;
         ticks.tick().await;
         Some(match sample_with_retries(&ctx, &id, MAX_STREAM_ATTEMPTS).await {
-            Ok(StatsSample::Measured(sample)) => (Ok(sample), Some((ctx, id, ticks))),
-            Ok(StatsSample::Final(sample)) => (Ok(sample), None),
+            Ok(StatsSample::Running(sample)) => (Ok(sample), Some((ctx, id, ticks))),
+            Ok(StatsSample::Stopped(sample)) => (Ok(sample), None),
             Err(error) => (Err(error), None),
         })
     });
@@ -67,12 +67,12 @@ async fn sample_with_retries(
 async fn take_sample(ctx: &RequestContext, id: &str) -> Result<StatsSample, DockerError> {
     let objects = ctx.objects().await?;
     let container = super::find(&objects, &ctx.rights, id).ok();
-    let final_sample = || StatsSample::Final(empty_stats_json(id, container.as_ref()));
+    let final_sample = || StatsSample::Stopped(empty_stats_json(id, container.as_ref()));
     let Some(container) = container.filter(TaskContainer::is_running) else {
         return Ok(final_sample());
     };
     let task = container.task;
-    let usage = match ctx.engine.lists.usage(&task.service_id).await {
+    let usage = match ctx.engine.list_cache.usage(&task.service_id).await {
         Err(error) if error.status == StatusCode::NOT_FOUND => return Ok(final_sample()),
         usage => usage?,
     };
@@ -84,7 +84,7 @@ async fn take_sample(ctx: &RequestContext, id: &str) -> Result<StatsSample, Dock
         return Err(DockerError::new(StatusCode::SERVICE_UNAVAILABLE, message));
     };
     let counters = ctx.engine.usage_counters.update(&task.id, &task_usage, now_ms());
-    Ok(StatsSample::Measured(stats_json(&container, &task_usage, &counters)))
+    Ok(StatsSample::Running(stats_json(&container, &task_usage, &counters)))
 }
 
 fn empty_stats_json(id: &str, container: Option<&TaskContainer>) -> Value {

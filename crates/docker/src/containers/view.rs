@@ -6,7 +6,7 @@ use cluster_pb::control::v1::Network;
 use cluster_pb::types::v1::{Mount, NetworkAddress, PortSpec, mount};
 use serde_json::{Map, Value, json};
 
-use super::{ContainerState, HealthStatus, TaskContainer, protocol};
+use super::{ContainerState, HealthStatus, TaskContainer, protocol_name};
 use crate::access::CallerRights;
 use crate::time::format_time;
 use crate::{networks, spec, volumes};
@@ -32,7 +32,7 @@ impl TaskContainer<'_> {
             .map_or("default", |attachment| attachment.network.as_str());
         let Some(owner) = parse_service_network(first) else { return first.to_owned() };
         let owners = self.objects.find_service(owner).into_iter();
-        let tasks = owners.flat_map(|service| self.objects.tasks_of(&service.id));
+        let tasks = owners.flat_map(|service| self.objects.tasks_of_service(&service.id));
         let on_same_node = tasks.filter(|task| task.node_id == self.task.node_id);
         let running = on_same_node
             .map(|task| TaskContainer::new(self.objects, task))
@@ -54,14 +54,14 @@ impl TaskContainer<'_> {
 }
 
 /// Renders an entry of the container list.
-pub fn summary(container: &TaskContainer, networks: &[Network], now_ms: u64) -> Value {
+pub fn summary_json(container: &TaskContainer, networks: &[Network], now_ms: u64) -> Value {
     let quote = |word: &String| if word.contains(' ') { format!("'{word}'") } else { word.clone() };
     let port = |port: &PortSpec| {
         json!({
             "IP": port.host.then_some(ANY_ADDRESS),
             "PrivatePort": port.target,
             "PublicPort": port.host.then_some(port.published),
-            "Type": protocol(port),
+            "Type": protocol_name(port),
         })
     };
     let unpublished = container.unpublished_ports().into_iter().filter(|_| container.is_running());
@@ -85,12 +85,16 @@ pub fn summary(container: &TaskContainer, networks: &[Network], now_ms: u64) -> 
 }
 
 /// Renders the response of `docker inspect`.
-pub fn details(container: &TaskContainer, networks: &[Network], rights: &CallerRights) -> Value {
+pub fn inspect_json(
+    container: &TaskContainer,
+    networks: &[Network],
+    rights: &CallerRights,
+) -> Value {
     let TaskContainer { task, spec, options, .. } = container;
-    let variables = container.environment().map(|variable| rights.variable(&variable));
+    let variables = container.environment().map(|variable| rights.redact_variable(&variable));
     let mut exposed: Map<_, _> =
         container.ports().map(|port| (port_key(port), json!({}))).collect();
-    let mut ports = bindings(container.open_ports());
+    let mut ports = port_bindings(container.open_ports());
     for (number, protocol) in container.unpublished_ports() {
         let key = format!("{number}/{protocol}");
         ports.extend(container.is_running().then(|| (key.clone(), json!([]))));
@@ -102,7 +106,7 @@ pub fn details(container: &TaskContainer, networks: &[Network], rights: &CallerR
         "Created": format_time(task.created_at_ms),
         "Path": container.command().next().map_or("", String::as_str),
         "Args": container.command().skip(1).collect::<Vec<_>>(),
-        "State": state(container, rights),
+        "State": state_json(container, rights),
         "Image": options.image_digest.as_ref().unwrap_or(&task.image),
         // A task that exits is replaced, never restarted.
         "RestartCount": 0,
@@ -139,7 +143,7 @@ pub fn details(container: &TaskContainer, networks: &[Network], rights: &CallerR
     })
 }
 
-fn state(container: &TaskContainer, rights: &CallerRights) -> Value {
+fn state_json(container: &TaskContainer, rights: &CallerRights) -> Value {
     let task = container.task;
     let health = |health: HealthStatus| json!({ "Status": health.as_str(), "Log": [] });
     json!({
@@ -151,7 +155,7 @@ fn state(container: &TaskContainer, rights: &CallerRights) -> Value {
         "Dead": container.state() == ContainerState::Dead,
         "Pid": 0,
         "ExitCode": task.exit_code.unwrap_or(0),
-        "Error": rights.message(&task.error),
+        "Error": rights.redact_message(&task.error),
         "StartedAt": format_time(container.started_at_ms()),
         "FinishedAt": format_time(container.finished_at_ms()),
         "Health": container.health().map(health),
@@ -164,7 +168,7 @@ fn host_config(container: &TaskContainer) -> Value {
     let hosts = options.hosts.iter().map(|host| format!("{}:{}", host.name, host.address));
     json!({
         "NetworkMode": container.network_mode(),
-        "PortBindings": bindings(task_spec.host_ports.iter()),
+        "PortBindings": port_bindings(task_spec.host_ports.iter()),
         "RestartPolicy": { "Name": "no", "MaximumRetryCount": 0 },
         "LogConfig": { "Type": "local", "Config": {} },
         "AutoRemove": false,
@@ -191,10 +195,10 @@ fn host_config(container: &TaskContainer) -> Value {
 }
 
 fn port_key(port: &PortSpec) -> String {
-    format!("{}/{}", port.target, protocol(port))
+    format!("{}/{}", port.target, protocol_name(port))
 }
 
-fn bindings<'a>(ports: impl Iterator<Item = &'a PortSpec>) -> Map<String, Value> {
+fn port_bindings<'a>(ports: impl Iterator<Item = &'a PortSpec>) -> Map<String, Value> {
     let mut bindings = Map::new();
     for port in ports {
         let binding = json!({ "HostIp": ANY_ADDRESS, "HostPort": port.published.to_string() });
@@ -323,7 +327,7 @@ mod tests {
         let (objects, task) = (cluster(Vec::new()), task(1, "running"));
         let mut rights = CallerRights::UNRESTRICTED;
         rights.scope = AccessScope::Discover;
-        let details = details(&TaskContainer::new(&objects, &task), &[], &rights);
+        let details = inspect_json(&TaskContainer::new(&objects, &task), &[], &rights);
         assert_eq!(details["Config"]["Env"], json!(["PASSWORD=***"]));
     }
 
@@ -341,23 +345,23 @@ mod tests {
             has_health_check: true,
             ..Default::default()
         };
-        let key = TaskContainer::new(&objects, &task).image_key();
+        let key = TaskContainer::new(&objects, &task).image_cache_key();
         objects.image_configs.insert(key, image.into());
         let container =
             TaskContainer { service: Some(&service), ..TaskContainer::new(&objects, &task) };
-        let rendered = details(&container, &[], &CallerRights::UNRESTRICTED);
+        let rendered = inspect_json(&container, &[], &CallerRights::UNRESTRICTED);
         let ports = json!({ "53/udp": [], "54/udp": [], "80/tcp": [], "81/tcp": [] });
         assert_eq!(rendered["NetworkSettings"]["Ports"], ports);
         assert_eq!(rendered["State"]["Health"]["Status"], "healthy");
         assert_eq!(rendered["Config"]["Env"], json!(["PASSWORD=hidden", "PATH=/bin"]));
         assert_eq!(rendered["Config"]["Labels"]["vendor"], "us");
-        assert_eq!(summary(&container, &[], 0)["Command"], "/web serve");
+        assert_eq!(summary_json(&container, &[], 0)["Command"], "/web serve");
 
         let spec = pb::ContainerSpec { entrypoint: vec!["/sh".into()], ..Default::default() };
         let health = Some(pb::Health { ignore_image: true, ..Default::default() });
         let task_spec = pb::TaskSpec { health, ..Default::default() };
         let container = TaskContainer { spec: &spec, task_spec: &task_spec, ..container };
-        assert_eq!(summary(&container, &[], 0)["Command"], "/sh");
+        assert_eq!(summary_json(&container, &[], 0)["Command"], "/sh");
         assert_eq!(container.health(), None);
     }
 }

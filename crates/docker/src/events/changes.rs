@@ -13,7 +13,7 @@ use crate::access::CallerRights;
 use crate::containers::{self, ContainerState, HealthStatus, TaskContainer};
 use crate::mirror::ClusterSnapshot;
 
-pub fn between(
+pub fn events_between(
     old: &ClusterSnapshot,
     new: &ClusterSnapshot,
     rights: &CallerRights,
@@ -190,7 +190,7 @@ mod tests {
 
     fn actions_between(before: Option<Task>, after: Option<Task>) -> String {
         let [old, new] = [before, after].map(|task| cluster(Vec::from_iter(task)));
-        let events = between(&old, &new, &CallerRights::UNRESTRICTED, 1);
+        let events = events_between(&old, &new, &CallerRights::UNRESTRICTED, 1);
         events.iter().map(|event| event.action).collect::<Vec<_>>().join(", ")
     }
 
@@ -225,7 +225,7 @@ mod tests {
         let events_for = |service| {
             let mut new = old.clone();
             new.apply(WatchResponse { services: vec![service], ..Default::default() });
-            between(&old, &new, &CallerRights::UNRESTRICTED, 1)
+            events_between(&old, &new, &CallerRights::UNRESTRICTED, 1)
         };
         assert!(events_for(Service { running: 1, version: 9, ..service() }).is_empty());
         let mut scaled = service();
@@ -240,7 +240,7 @@ mod tests {
         let mut rights = CallerRights::UNRESTRICTED;
         (rights.is_node_scoped, rights.node_id) = (true, Some("other".into()));
         let running = cluster(vec![task(1, "running")]);
-        assert!(between(&cluster(Vec::new()), &running, &rights, 1).is_empty());
+        assert!(events_between(&cluster(Vec::new()), &running, &rights, 1).is_empty());
         assert!(past_events(&running, &rights).is_empty());
         let times: Vec<_> = past_events(&running, &CallerRights::UNRESTRICTED)
             .iter()

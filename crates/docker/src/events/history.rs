@@ -1,5 +1,6 @@
-//! Translates the cluster's event log into Docker events. The log identifies objects by name, so the event of a removed
-//! object has the name as its ID, unless this stream has seen the object before.
+//! Translates the cluster's event log into Docker events. The log identifies objects only by name, so their IDs are
+//! looked up. A removed object cannot be looked up: its event uses the name as the ID, unless this stream cached the ID
+//! earlier.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -51,7 +52,7 @@ impl EventLogReader {
             EventQuery { since_ms: since_ms.unwrap_or(u64::MAX), kinds, ..Default::default() };
         let request = WatchRequest { events: Some(query), ..Default::default() };
         let pages: Vec<WatchResponse> = ctx.control.watch(request).await?.try_collect().await?;
-        let ids = ObjectIds::fetch(&ctx.engine.lists).await?;
+        let ids = ObjectIds::fetch(&ctx.engine.list_cache).await?;
         let mirrored_ids = ObjectIds::from_snapshot(objects);
         let translate = |event: &ClusterEvent| {
             if MIRRORED_KINDS.contains(&event.kind.as_str()) {
@@ -68,10 +69,10 @@ impl EventLogReader {
     }
 
     pub fn follow(self) -> EventBatches {
-        let next = |(mut history, responses): (Self, Option<RpcStream<WatchResponse>>)| async move {
-            let (response, responses) = history.next_response(responses).await?;
-            let events = history.translate_response(response).await?;
-            Ok(Some((events, (history, Some(responses)))))
+        let next = |(mut reader, responses): (Self, Option<RpcStream<WatchResponse>>)| async move {
+            let (response, responses) = reader.next_response(responses).await?;
+            let events = reader.translate_response(response).await?;
+            Ok(Some((events, (reader, Some(responses)))))
         };
         stream::try_unfold((self, None), next).boxed()
     }
@@ -110,9 +111,9 @@ impl EventLogReader {
         if response.events.is_empty() {
             return Ok(Vec::new());
         }
-        self.engine.lists.invalidate().await;
+        self.engine.list_cache.invalidate().await;
         // If the lookup fails, for example during an election, an event without its ID is better than no event.
-        let mut current_ids = ObjectIds::fetch(&self.engine.lists).await.unwrap_or_default();
+        let mut current_ids = ObjectIds::fetch(&self.engine.list_cache).await.unwrap_or_default();
         let translate = |event: &ClusterEvent| match event.action.as_str() {
             "removed" => self.ids.to_docker_event(event),
             _ => current_ids.to_docker_event(event),

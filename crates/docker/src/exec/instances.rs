@@ -26,10 +26,10 @@ pub struct ExecStore(Mutex<HashMap<ExecKey, Arc<ExecInstance>>>);
 type ExecKey = (Option<String>, String);
 
 pub struct ExecInstance {
-    pub start: ExecStart,
+    pub start_request: ExecStart,
     pub attach_stdout: bool,
     pub attach_stderr: bool,
-    pub size: watch::Sender<TerminalSize>,
+    pub terminal_size: watch::Sender<TerminalSize>,
     pub state: watch::Sender<ExecState>,
     created_at: Instant,
 }
@@ -51,7 +51,14 @@ impl ExecInstance {
     pub fn new(start: ExecStart, attach_stdout: bool, attach_stderr: bool) -> Self {
         let size = watch::Sender::new(start.terminal.unwrap_or_default());
         let state = watch::Sender::new(ExecState::Created);
-        Self { start, attach_stdout, attach_stderr, size, state, created_at: Instant::now() }
+        Self {
+            start_request: start,
+            attach_stdout,
+            attach_stderr,
+            terminal_size: size,
+            state,
+            created_at: Instant::now(),
+        }
     }
 
     /// Returns `None` while the process is starting or running.
@@ -67,7 +74,7 @@ impl ExecInstance {
 impl ExecStore {
     /// Stores the instance and returns its ID. At the limit, the caller's longest-idle instance is evicted.
     pub fn add(&self, caller: &CallerRights, exec: ExecInstance) -> Result<String, DockerError> {
-        let ExecStart { args, env, user, workdir, .. } = &exec.start;
+        let ExecStart { args, env, user, workdir, .. } = &exec.start_request;
         let strings = args.iter().chain(env).chain([user, workdir]);
         if strings.map(|text| size_of::<String>() + text.len()).sum::<usize>() > MAX_COMMAND_BYTES {
             return Err(DockerError::invalid(format!(

@@ -1,8 +1,8 @@
 //! Relays input and output between an exec process and its client.
 //!
 //! *Guarantees*: a process starts at most once, and its exit code is recorded before the client sees the end of the
-//! output. Input is read from the client only when the worker has granted credit for it. Closing the input does not
-//! close the output.
+//! output. Input is read from the client only when the worker has granted flow-control credit: the number of bytes that
+//! it can accept. Closing the input does not close the output.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -82,15 +82,15 @@ impl ExecRelay {
         input: impl AsyncRead + Unpin,
         output: impl AsyncWrite + Unpin,
     ) -> Result<ExecEnded, DockerError> {
-        let mut sizes = self.exec.size.subscribe();
-        let terminal = self.exec.start.terminal.map(|_| *sizes.borrow_and_update());
-        let start = ExecStart { terminal, ..self.exec.start.clone() };
+        let mut sizes = self.exec.terminal_size.subscribe();
+        let terminal = self.exec.start_request.terminal.map(|_| *sizes.borrow_and_update());
+        let start = ExecStart { terminal, ..self.exec.start_request.clone() };
         let (requests, responses) = self.control.exec(start).await?;
         let credit = Semaphore::new(0);
         tokio::select! {
             ended = self.forward_output(responses, &credit, output) => ended,
-            never = send_input(input, &credit, &requests), if self.exec.start.input => match never {},
-            never = send_sizes(sizes, &requests) => match never {},
+            never = send_input(input, &credit, &requests), if self.exec.start_request.input => match never {},
+            never = send_resizes(sizes, &requests) => match never {},
         }
     }
 
@@ -188,7 +188,7 @@ async fn send_input(
     pending().await
 }
 
-async fn send_sizes(
+async fn send_resizes(
     mut sizes: watch::Receiver<TerminalSize>,
     requests: &mpsc::Sender<ExecRequest>,
 ) -> Infallible {

@@ -8,8 +8,9 @@ use cluster_values::stack::STACK_LABEL;
 
 use crate::mirror::ClusterSnapshot;
 
-/// Whether a service mounts the config as a writable file that only its owner may read. The mode is known only from the
-/// services, so a stack's config also counts as private before its service is created and after its last use.
+/// Whether a service mounts the config as a writable file that only its owner may read. The file mode is stored in the
+/// service, not in the config. A stack's config that no service currently uses has an unknown mode, so it also counts
+/// as private.
 pub(super) fn is_private(config: &StoredFile, objects: &ClusterSnapshot) -> bool {
     let all_uses = objects.services.values().filter_map(|service| file_uses(service)).flatten();
     let uses: Vec<&FileUse> = all_uses

@@ -1,4 +1,5 @@
-//! A cache of image configurations. Docker merges them into its container objects, but only workers know them.
+//! A cache of image configurations. Docker's container objects include settings from the image, but only workers store
+//! image configurations, so they are fetched from there.
 //!
 //! If no worker responds, a container is rendered without its image's settings, and the lookup is retried later.
 
@@ -22,7 +23,7 @@ const CONCURRENT_LOOKUPS: usize = 16;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Image configurations, keyed by [`TaskContainer::image_key`].
+/// Image configurations, keyed by [`TaskContainer::image_cache_key`].
 #[derive(Default)]
 pub struct ImageConfigCache(Mutex<HashMap<String, Arc<Mutex<CacheEntry>>>>);
 
@@ -31,7 +32,8 @@ enum CacheEntry {
     #[default]
     Unknown,
     Cached(Arc<ImageConfig>),
-    /// The lookup for this task failed. Another task may have the image, so its lookup is not delayed.
+    /// The lookup on this task's node failed. The retry delay applies only to this task, because another task's node
+    /// may have the image.
     Failed {
         task_id: String,
         retry_at: Instant,
@@ -52,7 +54,7 @@ impl ImageConfigCache {
             (is_node_ready(entry), entry.is_running(), entry.task.created_at_ms)
         });
         let by_key: HashMap<_, _> =
-            containers.iter().map(|entry| (entry.image_key(), *entry)).collect();
+            containers.iter().map(|entry| (entry.image_cache_key(), *entry)).collect();
         let deadline = Instant::now() + LOOKUP_TIMEOUT;
         let mut lookups = Vec::new();
         for (key, container) in by_key {

@@ -1,7 +1,7 @@
 //! Tracks the last delivered log line of each task, so that a stream can resume on another manager without duplicates.
 //!
-//! Lines have no sequence numbers, and many share a timestamp. A task's lines always arrive in the same order, so the
-//! lines with the latest timestamp are counted.
+//! Lines have no sequence numbers, and many share a timestamp. A task's lines always arrive in the same order, so a
+//! position consists of the latest timestamp and the number of lines delivered with that timestamp.
 
 use std::collections::HashMap;
 
@@ -18,7 +18,7 @@ pub struct LogDeduplicator(HashMap<String, TaskLogPosition>);
 struct TaskLogPosition {
     unix_nanos: u64,
     /// Number of delivered lines with this timestamp.
-    lines: u64,
+    line_count: u64,
     /// Number of these lines that the resumed stream has yet to repeat, or `None` if the stream is past them.
     pending_repeats: Option<u64>,
 }
@@ -44,14 +44,14 @@ impl LogDeduplicator {
         if line.unix_nanos != last.unix_nanos {
             *last = TaskLogPosition { unix_nanos: line.unix_nanos, ..TaskLogPosition::default() };
         }
-        last.lines += 1;
+        last.line_count += 1;
         true
     }
 
     /// Returns the positions from which a new stream resumes, and prepares to skip the lines that it repeats.
     pub fn resume_positions(&mut self) -> Vec<LogPosition> {
         let position = |(task_id, last): (&String, &mut TaskLogPosition)| {
-            last.pending_repeats = Some(last.lines);
+            last.pending_repeats = Some(last.line_count);
             LogPosition { task_id: task_id.clone(), unix_nanos: last.unix_nanos }
         };
         self.0.iter_mut().map(position).collect()

@@ -71,7 +71,9 @@ impl ClusterSnapshot {
 
     /// Drops a removed service's revisions once its last task is gone. Until then, its tasks need them.
     fn prune_removed_service(&mut self, service_id: &str) {
-        if !self.services.contains_key(service_id) && self.tasks_of(service_id).next().is_none() {
+        if !self.services.contains_key(service_id)
+            && self.tasks_of_service(service_id).next().is_none()
+        {
             self.revisions.remove(service_id);
             self.tasks_by_service.remove(service_id);
         }
@@ -88,28 +90,32 @@ impl ClusterSnapshot {
         find("service", query, services)
     }
 
-    pub fn tasks_of<'a>(&'a self, service_id: &str) -> impl Iterator<Item = &'a Task> + use<'a> {
+    pub fn tasks_of_service<'a>(
+        &'a self,
+        service_id: &str,
+    ) -> impl Iterator<Item = &'a Task> + use<'a> {
         let ids = self.tasks_by_service.get(service_id).into_iter().flatten();
         ids.filter_map(|id| self.tasks.get(id).map(|task| &**task))
     }
 
-    pub fn tasks_on<'a>(&'a self, node_id: &str) -> impl Iterator<Item = &'a Task> + use<'a> {
+    pub fn tasks_on_node<'a>(&'a self, node_id: &str) -> impl Iterator<Item = &'a Task> + use<'a> {
         let ids = self.tasks_by_node.get(node_id).into_iter().flatten();
         ids.filter_map(|id| self.tasks.get(id).map(|task| &**task))
     }
 
     /// Returns the tasks whose containers the caller may see. For a caller that sees only its own node, the index by
-    /// node is used, because agents on all nodes poll at the same time.
+    /// node avoids a scan of all tasks. Such scans would add up, because the monitoring agents on all nodes poll at the
+    /// same time.
     pub fn visible_tasks<'a>(
         &'a self,
         rights: &CallerRights,
     ) -> impl Iterator<Item = &'a Task> + use<'a> {
-        let on_node = rights.scoped_node().map(|id| self.tasks_on(id));
+        let on_node = rights.scoped_node().map(|id| self.tasks_on_node(id));
         let all = (!rights.is_node_scoped).then(|| self.tasks.values().map(|task| &**task));
         on_node.into_iter().flatten().chain(all.into_iter().flatten())
     }
 
-    pub fn revision(&self, service_id: &str, number: u32) -> Option<&TaskSpec> {
+    pub fn task_spec_at(&self, service_id: &str, number: u32) -> Option<&TaskSpec> {
         self.revisions.get(service_id)?.get(&number)
     }
 }
@@ -131,8 +137,8 @@ mod tests {
             ..Default::default()
         });
         objects.apply(WatchResponse { services_gone: vec!["s".into()], ..Default::default() });
-        assert_eq!(objects.tasks_of("s").count(), 1);
-        assert!(objects.revision("s", 1).is_some());
+        assert_eq!(objects.tasks_of_service("s").count(), 1);
+        assert!(objects.task_spec_at("s", 1).is_some());
         objects.apply(WatchResponse { tasks_gone: vec!["t".into()], ..Default::default() });
         assert!(objects.revisions.is_empty() && objects.tasks_by_service.is_empty());
     }

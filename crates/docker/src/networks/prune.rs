@@ -16,16 +16,16 @@ const FILTERS: &[&str] = &["label", "label!", "until"];
 
 pub async fn prune(ctx: RequestContext) -> Result<Reply, DockerError> {
     let filters = ctx.filters(FILTERS)?;
-    let until_ms = parse_until(&filters, now_ms())?;
-    ctx.engine.lists.invalidate().await;
-    let networks = ctx.engine.lists.networks().await?;
+    let until_ms = parse_until_filter(&filters, now_ms())?;
+    ctx.engine.list_cache.invalidate().await;
+    let networks = ctx.engine.list_cache.networks().await?;
     let mut removed = Vec::new();
     let unused: Vec<_> =
         networks.iter().filter(|candidate| should_prune(candidate, &filters, until_ms)).collect();
     for network in unused {
         let request = pb::RemoveNetworkRequest { network: network.id.clone() };
         let outcome = ctx.control.remove_network(request).await;
-        ctx.engine.lists.invalidate().await;
+        ctx.engine.list_cache.invalidate().await;
         match outcome {
             Ok(_) => removed.push(&network.name),
             Err(failure) if matches!(failure.code, Code::NetworkInUse | Code::NotFound) => {}
@@ -39,7 +39,7 @@ fn should_prune(network: &pb::Network, filters: &QueryFilters, until_ms: u64) ->
     let is_excluded =
         !filters.values("label!").is_empty() && filters.matches_labels("label!", &network.labels);
     network.services.is_empty()
-        && !super::is_permanent(network)
+        && !super::is_builtin(network)
         && network.created_at_ms <= until_ms
         && filters.matches_labels("label", &network.labels)
         && !is_excluded
@@ -47,7 +47,7 @@ fn should_prune(network: &pb::Network, filters: &QueryFilters, until_ms: u64) ->
 
 /// Parses the `until` filter. Clients forward the user's input unchanged, so it may be a Unix time, a timestamp or an
 /// age.
-fn parse_until(filters: &QueryFilters, now_ms: u64) -> Result<u64, DockerError> {
+fn parse_until_filter(filters: &QueryFilters, now_ms: u64) -> Result<u64, DockerError> {
     let parse = |text: &str| {
         let timestamp = || text.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok();
         let age = || Some(now_ms.saturating_sub(milliseconds(text).ok()?));
@@ -79,7 +79,7 @@ mod tests {
             ..Default::default()
         };
         let filters = QueryFilters::parse(Some(filters), FILTERS)?;
-        Ok(should_prune(&network, &filters, parse_until(&filters, 100_000)?))
+        Ok(should_prune(&network, &filters, parse_until_filter(&filters, 100_000)?))
     }
 
     #[test]

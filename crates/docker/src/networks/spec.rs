@@ -93,8 +93,8 @@ pub fn split_labels(labels: &Labels) -> (Labels, NetworkExtras) {
 impl NetworkCreateBody {
     /// Converts the body into a request for the cluster API, and also returns warnings.
     pub fn into_request(self) -> Result<(CreateNetworkRequest, Vec<String>), DockerError> {
-        // Creating a network is the first write of `docker compose up`, which would fail later and leave the network
-        // behind.
+        // `docker compose up` is unsupported, and creating a network is its first write. Reject it here, or it would
+        // fail at a later step and leave the network behind.
         if self.labels.contains_key(COMPOSE_NETWORK_LABEL) {
             return Err(crate::unsupported::compose_error());
         }

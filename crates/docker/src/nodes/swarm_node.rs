@@ -14,13 +14,13 @@ use crate::time::format_time;
 #[derive(Clone, Copy, Debug)]
 pub enum SwarmNode<'a> {
     Worker(&'a Node),
-    Both(&'a Node, &'a ManagerStatus),
+    Colocated(&'a Node, &'a ManagerStatus),
     Manager(&'a ManagerStatus),
 }
 
 /// Pairs managers with workers by address. An address with several workers or managers is ambiguous, so they stay
 /// separate nodes.
-pub fn all<'a>(
+pub fn pair_by_address<'a>(
     workers: impl Iterator<Item = &'a Node>,
     managers: &'a [ManagerStatus],
 ) -> Vec<SwarmNode<'a>> {
@@ -35,7 +35,7 @@ pub fn all<'a>(
         let mut colocated = nodes.iter_mut().filter(has_same_address);
         match (colocated.next(), colocated.next()) {
             (Some(node), None) if is_only_manager => {
-                *node = node.worker().map_or(*node, |entry| SwarmNode::Both(entry, manager));
+                *node = node.worker().map_or(*node, |entry| SwarmNode::Colocated(entry, manager));
             }
             _ => nodes.push(SwarmNode::Manager(manager)),
         }
@@ -50,35 +50,35 @@ pub fn has_colocated_manager(worker: &Node, managers: &[ManagerStatus]) -> bool 
 impl<'a> SwarmNode<'a> {
     pub fn worker(self) -> Option<&'a Node> {
         match self {
-            Self::Worker(worker) | Self::Both(worker, _) => Some(worker),
+            Self::Worker(worker) | Self::Colocated(worker, _) => Some(worker),
             Self::Manager(_) => None,
         }
     }
 
     pub fn manager(self) -> Option<&'a ManagerStatus> {
         match self {
-            Self::Manager(manager) | Self::Both(_, manager) => Some(manager),
+            Self::Manager(manager) | Self::Colocated(_, manager) => Some(manager),
             Self::Worker(_) => None,
         }
     }
 
     pub fn id(self) -> &'a str {
         match self {
-            Self::Worker(worker) | Self::Both(worker, _) => &worker.id,
+            Self::Worker(worker) | Self::Colocated(worker, _) => &worker.id,
             Self::Manager(manager) => &manager.id,
         }
     }
 
     pub fn name(self) -> &'a str {
         match self {
-            Self::Worker(worker) | Self::Both(worker, _) => &worker.name,
+            Self::Worker(worker) | Self::Colocated(worker, _) => &worker.name,
             Self::Manager(manager) => &manager.name,
         }
     }
 
     pub fn address(self) -> String {
         match self {
-            Self::Worker(worker) | Self::Both(worker, _) => worker_address(worker).to_owned(),
+            Self::Worker(worker) | Self::Colocated(worker, _) => worker_address(worker).to_owned(),
             Self::Manager(manager) => strip_port(&manager.address),
         }
     }
@@ -107,7 +107,7 @@ impl<'a> SwarmNode<'a> {
 
     pub fn to_json(self, cluster: &GetClusterResponse) -> Value {
         let (version, created_at_ms, updated_at_ms, state) = match self {
-            Self::Worker(member) | Self::Both(member, _) => {
+            Self::Worker(member) | Self::Colocated(member, _) => {
                 (member.version, member.created_at_ms, member.state_since_ms, member.state.as_str())
             }
             Self::Manager(member) => {
@@ -208,7 +208,10 @@ mod tests {
         let describe =
             |node: SwarmNode| format!("{} {} {}", node.id(), node.role(), node.address());
         assert_eq!(
-            all(workers.iter(), &managers).into_iter().map(describe).collect::<Vec<_>>(),
+            pair_by_address(workers.iter(), &managers)
+                .into_iter()
+                .map(describe)
+                .collect::<Vec<_>>(),
             [
                 "a manager fd00::1",
                 "b worker 10.0.0.2",

@@ -18,9 +18,9 @@ pub struct ServiceRenderer<'a> {
 }
 
 impl ServiceRenderer<'_> {
-    pub fn service(&self, service: &Service, insert_defaults: bool) -> Value {
+    pub fn render(&self, service: &Service, insert_defaults: bool) -> Value {
         let mut current = spec::to_docker_spec(service, self.networks);
-        let revision = self.objects.revision(&service.id, service.previous);
+        let revision = self.objects.task_spec_at(&service.id, service.previous);
         let mut previous = spec::previous_spec(service, &current, revision, self.networks)
             .map(|before| before.spec);
         for spec in previous.iter_mut().chain([&mut current]) {
@@ -88,7 +88,7 @@ pub fn mode(spec: &ServiceSpec) -> &'static str {
     }
 }
 
-pub fn status(service: &Service) -> Value {
+pub fn task_counts_json(service: &Service) -> Value {
     // For a job, Docker counts as desired only the tasks that may run now.
     let desired = match service.spec.as_ref().map(|spec| (spec.mode(), spec.max_concurrent)) {
         Some((Mode::ReplicatedJob, max_concurrent @ 1..)) => max_concurrent,
@@ -116,7 +116,7 @@ fn update_status(service: &Service, name: &str, rights: &CallerRights) -> Option
         Some(RolloutState::AwaitingPromotion) => ("paused", "rollback_paused", Some("promote")),
         _ => ("paused", "rollback_paused", Some("update --resume")),
     };
-    let reason = rights.message(&rollout.message);
+    let reason = rights.redact_message(&rollout.message);
     let message = match resume_command {
         Some(verb) => format!("{reason}; go on with `clusterctl service {verb} {name}`"),
         None => reason.to_owned(),
@@ -171,7 +171,9 @@ mod tests {
             let spec =
                 Some(ServiceSpec { mode: mode.into(), max_concurrent, ..Default::default() });
             let run = Some(JobRun::default());
-            status(&Service { spec, run, desired: 5, completed: 2, ..Default::default() })["DesiredTasks"].clone()
+            task_counts_json(&Service { spec, run, desired: 5, completed: 2, ..Default::default() })
+                ["DesiredTasks"]
+                .clone()
         };
         let rendered = [
             desired(Mode::ReplicatedJob, 1),

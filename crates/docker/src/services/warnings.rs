@@ -7,7 +7,7 @@ use crate::nodes::has_colocated_manager;
 use crate::spec;
 
 /// Returns the warnings for a service. The write has already succeeded, so a failed read only omits warnings.
-pub async fn after_write(ctx: &RequestContext, id: &str) -> Vec<String> {
+pub async fn for_service(ctx: &RequestContext, id: &str) -> Vec<String> {
     let mut warnings = Vec::new();
     let Ok(objects) = ctx.objects().await else { return warnings };
     let Some(service) = objects.services.get(id) else { return warnings };
@@ -22,7 +22,7 @@ pub async fn after_write(ctx: &RequestContext, id: &str) -> Vec<String> {
     let needs_manager =
         constraints.iter().any(|text| text == MANAGER_CONSTRAINT || text == "node.role!=worker");
     if needs_manager
-        && let Ok(cluster) = ctx.engine.lists.cluster().await
+        && let Ok(cluster) = ctx.engine.list_cache.cluster().await
         && !objects.workers.values().any(|worker| has_colocated_manager(worker, &cluster.managers))
     {
         warnings.push(format!(

@@ -1,7 +1,8 @@
 //! Returns a spec in the form in which the client sent it, although only our own spec is stored.
 //!
-//! For each field that the client sent differently from how we derive it, a service label stores a patch and a hash of
-//! the derived value. When `clusterctl` or a rollback changes a field, only that field's patch becomes invalid.
+//! The *derived* spec is the Docker spec that `to_docker` computes from our stored spec. For each field in which the
+//! sent spec differs from the derived spec, a service label stores a patch and a hash of the derived value. When
+//! `clusterctl` or a rollback changes a field, its hash no longer matches, and only that field's patch is ignored.
 
 use std::collections::BTreeMap;
 
@@ -33,14 +34,14 @@ struct AsSentRecord {
 }
 
 /// Returns a short hash, which only has to detect changes.
-pub fn hash(value: &Value) -> String {
+pub fn short_hash(value: &Value) -> String {
     hex::encode(&Sha256::digest(value.to_string())[..4])
 }
 
 fn field_hash(derived: &Value, section: &str, field: &str) -> String {
     // The deprecated top-level `Networks` field corresponds to the task template's networks.
     let section = if field == "Networks" { "/TaskTemplate" } else { section };
-    hash(derived.pointer(section).map_or(&Value::Null, |section| &section[field]))
+    short_hash(derived.pointer(section).map_or(&Value::Null, |section| &section[field]))
 }
 
 /// Writes the label. If the record is too large, the largest patches are dropped, and their fields are returned as

@@ -1,6 +1,6 @@
 //! The defaults that Swarm fills in when it stores a spec, and when a client requests `insertDefaults`.
 
-use cluster_wire::spec::STOP_GRACE_PERIOD_MS;
+use cluster_wire::spec::DEFAULT_STOP_GRACE_PERIOD_MS;
 
 use super::to_docker::{default_restart_policy, default_update_config};
 use super::types::*;
@@ -59,7 +59,7 @@ pub fn insert_defaults(spec: &mut Spec) {
     task.placement.get_or_insert_default();
     task.restart_policy.get_or_insert_with(default_restart_policy);
     if let Some(container) = &mut task.container_spec {
-        container.stop_grace_period.get_or_insert(STOP_GRACE_PERIOD_MS * NANOS_PER_MS);
+        container.stop_grace_period.get_or_insert(DEFAULT_STOP_GRACE_PERIOD_MS * NANOS_PER_MS);
         container.dns_config.get_or_insert_default();
     }
 }
@@ -73,7 +73,8 @@ pub fn preserve_newer_fields(sent: &mut Spec, current: &Spec, version: u32) {
             sent.clone_from(current);
         }
     }
-    /// Like `carry`, for a field of an optional struct. `$since` is the minor API version that introduced the field.
+    /// Like `carry`, for a field of an optional struct. `$since` is the minor API version that introduced the field,
+    /// and `$shown` is the struct in the current spec.
     macro_rules! carry_in {
         ($since:literal, $sent:expr, $shown:expr, $field:ident) => {
             if let Some(shown) =

@@ -62,7 +62,7 @@ pub fn convert_service(
         labels: sent.labels.clone(),
         ..Default::default()
     };
-    mode(&sent.mode, &mut spec)?;
+    apply_mode(&sent.mode, &mut spec)?;
     let is_job = matches!(spec.mode(), ServiceMode::ReplicatedJob | ServiceMode::GlobalJob);
     spec.update =
         Some(converter.update_policy("UpdateConfig", sent.update_config.as_ref(), is_job)?);
@@ -80,7 +80,7 @@ pub fn convert_service(
         let ports = endpoint.ports.iter().enumerate().map(|(index, entry)| port(index, entry));
         let ports: Vec<pb::PortSpec> = ports.collect::<Result<_, _>>()?;
         if !ports.is_empty() && options.networks.iter().any(|entry| entry.network == HOST_NETWORK) {
-            converter.warn(
+            converter.warn_ignored(
                 "EndpointSpec.Ports",
                 "on the network `host` a program's ports are its node's own",
             );
@@ -92,7 +92,7 @@ pub fn convert_service(
     Ok((spec, converter.warnings))
 }
 
-fn mode(mode: &Mode, spec: &mut pb::ServiceSpec) -> Result<(), DockerError> {
+fn apply_mode(mode: &Mode, spec: &mut pb::ServiceSpec) -> Result<(), DockerError> {
     let our_mode = match (&mode.replicated, &mode.global, &mode.replicated_job, &mode.global_job) {
         (Some(replicated), None, None, None) => {
             spec.replicas = replicated.replicas.unwrap_or_default();
@@ -158,7 +158,7 @@ fn restart_policy(policy: &RestartPolicy) -> Result<pb::RestartPolicy, DockerErr
     })
 }
 
-fn placement(placement: &Placement, task: &mut pb::TaskSpec) -> Result<(), DockerError> {
+fn apply_placement(placement: &Placement, task: &mut pb::TaskSpec) -> Result<(), DockerError> {
     // A platform with an empty value matches all nodes, so it produces no constraint.
     let platform_constraint = |key: &str, value: fn(&Platform) -> &str| {
         let mut values: Vec<&str> = placement.platforms.iter().map(value).collect();
@@ -196,7 +196,7 @@ fn is_node_attribute(spread: &Spread) -> bool {
     key.starts_with("node.") || key.starts_with("engine.")
 }
 
-fn resources(resources: &Resources, task: &mut pb::TaskSpec) -> Result<(), DockerError> {
+fn apply_resources(resources: &Resources, task: &mut pb::TaskSpec) -> Result<(), DockerError> {
     let limits = resources.limits.clone().unwrap_or_default();
     let reserved = resources.reservations.clone().unwrap_or_default();
     task.limits =
@@ -222,7 +222,7 @@ fn resources(resources: &Resources, task: &mut pb::TaskSpec) -> Result<(), Docke
 }
 
 impl SpecConverter<'_> {
-    fn warn(&mut self, field: &str, reason: &str) {
+    fn warn_ignored(&mut self, field: &str, reason: &str) {
         self.warnings
             .push(format!("service {}: {field} is not honoured: {reason}", self.service_name));
     }
@@ -236,7 +236,7 @@ impl SpecConverter<'_> {
         let default = default_update_config();
         let mut config = config.unwrap_or(&default);
         if is_job && *config != default {
-            self.warn(field, "an update of a job begins another run");
+            self.warn_ignored(field, "an update of a job begins another run");
             config = &default;
         }
         if !(0.0..=1.0).contains(&config.max_failure_ratio) {
@@ -270,18 +270,18 @@ impl SpecConverter<'_> {
             return reject("TaskTemplate.ContainerSpec", "is missing; give one with an Image");
         };
         let mut task = pb::TaskSpec { force_update: sent.force_update, ..Default::default() };
-        self.container(container, &mut task)?;
+        self.convert_container(container, &mut task)?;
         task.restart =
             sent.restart_policy.as_ref().map(restart_policy).transpose()?.and_then(non_empty);
-        sent.resources.iter().try_for_each(|entry| resources(entry, &mut task))?;
-        sent.placement.iter().try_for_each(|entry| placement(entry, &mut task))?;
+        sent.resources.iter().try_for_each(|entry| apply_resources(entry, &mut task))?;
+        sent.placement.iter().try_for_each(|entry| apply_placement(entry, &mut task))?;
         let preferences = sent.placement.iter().flat_map(|entry| &entry.preferences);
         for spread in preferences
             .filter_map(|entry| entry.spread.as_ref())
             .filter(|entry| !is_node_attribute(entry))
         {
             let preference = format!("the preference `{}`", excerpt(&spread.spread_descriptor));
-            self.warn(&preference, "nodes have no such key; use node.labels.NAME");
+            self.warn_ignored(&preference, "nodes have no such key; use node.labels.NAME");
         }
         let options = task.container.get_or_insert_default().options.get_or_insert_default();
         options.log =
@@ -294,7 +294,7 @@ impl SpecConverter<'_> {
         let is_supported = ["", "json-file", "local"].contains(&driver.name.as_str());
         if !is_supported {
             let reason = "lines stay on the nodes, where `docker service logs` reads them";
-            self.warn(&format!("the log driver `{}`", excerpt(&driver.name)), reason);
+            self.warn_ignored(&format!("the log driver `{}`", excerpt(&driver.name)), reason);
         }
         for (key, value) in driver.options.iter().filter(|(key, _)| is_supported || *key == "keep")
         {
@@ -306,7 +306,7 @@ impl SpecConverter<'_> {
                 Err(problem) if key == "keep" => {
                     return reject("TaskTemplate.LogDriver.Options", problem);
                 }
-                Err(_) => self.warn(
+                Err(_) => self.warn_ignored(
                     &format!("the log option `{}`", excerpt(key)),
                     "use max-size=10m or max-file=3",
                 ),
@@ -331,7 +331,10 @@ impl SpecConverter<'_> {
                 return reject(&format!("{field}[{index}].Target"), problem);
             }
             if !attachment.driver_opts.is_empty() {
-                self.warn(&format!("{field}[{index}].DriverOpts"), "networks have no drivers");
+                self.warn_ignored(
+                    &format!("{field}[{index}].DriverOpts"),
+                    "networks have no drivers",
+                );
             }
             let supports_aliases = ![HOST_NETWORK, NO_NETWORK].contains(&network.name.as_str());
             let aliases = attachment.aliases.iter().filter(|_| supports_aliases).cloned().collect();

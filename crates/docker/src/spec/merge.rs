@@ -62,7 +62,12 @@ fn merge_task(stored: &mut pb::TaskSpec, base: pb::TaskSpec, new: pb::TaskSpec) 
         stored.restart =
             Some(pb::RestartPolicy { max_delay_ms, ..new.restart.unwrap_or_default() });
     }
-    merge_visible_list(&mut stored.constraints, &base.constraints, new.constraints, String::clone);
+    replace_list_if_changed(
+        &mut stored.constraints,
+        &base.constraints,
+        new.constraints,
+        String::clone,
+    );
     merge_ports(&mut stored.host_ports, &base.host_ports, new.host_ports);
     {
         let (stored, base, new) = parts!(stored, base, new; health);
@@ -94,13 +99,14 @@ fn merge_container(
             MountEntry::Socket(socket) => options.docker_socket = Some(socket),
         }
     }
-    // Docker's CLI rewrites `web` as `web:latest` on every update. The same name without its digest is resolved again.
+    // Compare parsed names, because Docker's CLI rewrites `web` as `web:latest` on every update. If the client only
+    // dropped the digest, the stored image is kept here, and the managers resolve its tag again.
     if !is_same_image(&new.image, &base.image) && !is_same_image(&new.image, &stored.image) {
         (stored.image, options.image_digest) = (new.image, None);
     }
     take_changed!(stored, base, new; entrypoint, args, workdir, user, hostname, read_only, stop_signal);
     take_changed!(stored, base, new; stop_grace_period_ms, labels);
-    merge_visible_list(&mut stored.env, &base.env, new.env, |pair| key_of(pair).to_owned());
+    replace_list_if_changed(&mut stored.env, &base.env, new.env, |pair| key_of(pair).to_owned());
     self::merge_options(
         options,
         *base.options.unwrap_or_default(),
@@ -119,12 +125,14 @@ fn merge_options(
 ) {
     take_changed!(stored, base, new; sysctls, init, dns, dns_search, dns_options, tty, pids_limit, oom_score_adj);
     take_changed!(stored, base, new; image_check, endpoint_mode);
-    merge_visible_list(&mut stored.cap_add, &base.cap_add, new.cap_add, String::clone);
-    merge_visible_list(&mut stored.cap_drop, &base.cap_drop, new.cap_drop, String::clone);
-    merge_visible_list(&mut stored.groups, &base.groups, new.groups, String::clone);
-    merge_visible_list(&mut stored.ulimits, &base.ulimits, new.ulimits, |limit| limit.name.clone());
-    merge_visible_list(&mut stored.hosts, &base.hosts, new.hosts, |host| host.name.clone());
-    merge_visible_list(&mut stored.networks, &base.networks, new.networks, |attachment| {
+    replace_list_if_changed(&mut stored.cap_add, &base.cap_add, new.cap_add, String::clone);
+    replace_list_if_changed(&mut stored.cap_drop, &base.cap_drop, new.cap_drop, String::clone);
+    replace_list_if_changed(&mut stored.groups, &base.groups, new.groups, String::clone);
+    replace_list_if_changed(&mut stored.ulimits, &base.ulimits, new.ulimits, |limit| {
+        limit.name.clone()
+    });
+    replace_list_if_changed(&mut stored.hosts, &base.hosts, new.hosts, |host| host.name.clone());
+    replace_list_if_changed(&mut stored.networks, &base.networks, new.networks, |attachment| {
         attachment.network.clone()
     });
     let option_key = |option: &String| {
@@ -210,7 +218,7 @@ fn differs_ignoring_order<T: PartialEq, K: Ord>(
 }
 
 /// Merges a list that Docker can represent completely.
-fn merge_visible_list<T: PartialEq, K: Ord>(
+fn replace_list_if_changed<T: PartialEq, K: Ord>(
     stored: &mut Vec<T>,
     base: &[T],
     new: Vec<T>,

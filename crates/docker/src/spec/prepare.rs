@@ -4,7 +4,7 @@ use cluster_input::image_name;
 use cluster_model::validate;
 use cluster_pb::types::v1 as pb;
 use cluster_wire::ApiError;
-use cluster_wire::error::strip_field;
+use cluster_wire::error::split_field_prefix;
 use cluster_wire::spec::{service_spec_from_pb, service_spec_to_pb};
 
 use super::types::Spec;
@@ -28,7 +28,7 @@ impl PreparedSpec {
     }
 
     /// Splits an image of the form `NAME:TAG@DIGEST` into `NAME:TAG` and the digest.
-    pub fn pinned_tag(&self) -> Option<(&str, &str)> {
+    pub fn name_and_digest(&self) -> Option<(&str, &str)> {
         let (name, digest) = self.image().split_once('@')?;
         image_name::parse(self.image()).ok()?.tag.map(|_| (name, digest))
     }
@@ -45,7 +45,7 @@ impl PreparedSpec {
 pub fn create(mut sent: Spec, refs: &ReferencedObjects<'_>) -> Result<PreparedSpec, DockerError> {
     normalize(&mut sent, refs)?;
     let (mut spec, warnings) = from_docker::convert_service(&sent, refs)?;
-    let derived = derive_docker_spec(&validated(&spec)?, refs);
+    let derived = derive_docker_spec(&validate_and_normalize(&spec)?, refs);
     as_sent::write_label(&sent, &derived, &mut spec.labels);
     Ok(PreparedSpec { spec, warnings, resolve_tag: false })
 }
@@ -106,7 +106,7 @@ fn merge_update(
             && merge::is_same_image(&existing.image, &new.image)
     });
     merge::merge_service(&mut spec, base, new);
-    let stored = validated(&spec)?;
+    let stored = validate_and_normalize(&spec)?;
     let derived = derive_docker_spec(&stored, refs);
     as_sent::write_label(&sent, &derived, &mut spec.labels);
     let is_same_task = original.spec.as_ref().is_some_and(|before| before.task == stored.task);
@@ -136,7 +136,7 @@ fn normalize(sent: &mut Spec, refs: &ReferencedObjects<'_>) -> Result<(), Docker
 
 /// Validates the spec and returns it in the managers' normalized form. This rejects an invalid spec before a registry
 /// login is stored for it.
-fn validated(spec: &pb::ServiceSpec) -> Result<pb::ServiceSpec, DockerError> {
+fn validate_and_normalize(spec: &pb::ServiceSpec) -> Result<pb::ServiceSpec, DockerError> {
     let model_spec =
         service_spec_from_pb(spec.clone()).map_err(|error| to_docker_error(error.into()))?;
     validate::service(&model_spec).map_err(|invalid| to_docker_error(invalid.into()))?;
@@ -196,7 +196,7 @@ const SERVICE_FIELDS: [(&str, &str); 8] = [
 /// Converts a failure to a Docker error. If the message names one of our fields, it is rewritten to name Docker's
 /// field.
 pub fn to_docker_error(mut failure: ApiError) -> DockerError {
-    if let Some((field, rest)) = strip_field(&failure.message) {
+    if let Some((field, rest)) = split_field_prefix(&failure.message) {
         let find = |table: &[(&str, &'static str)]| {
             table.iter().find(|(our_field, _)| field.starts_with(our_field)).map(|entry| entry.1)
         };

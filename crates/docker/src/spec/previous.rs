@@ -1,16 +1,18 @@
 //! Supports `PreviousSpec`, the complete spec before the last update.
 //!
-//! Our revisions contain only the task spec, and an update that leaves the task spec unchanged creates no revision. But
-//! clients compare both specs to detect whether their update changed anything, and `docker service rollback` after
-//! `scale` must not restore an older image. A label therefore records the changes that the last Docker API update made
-//! outside the task spec. The record becomes invalid when `clusterctl` changes the service.
+//! Our revisions contain only the task spec, and an update that leaves the task spec unchanged creates no revision.
+//! That is not enough for Docker: clients compare `Spec` with `PreviousSpec` to detect whether their update changed
+//! anything, and `docker service rollback` after `scale` must undo the scaling instead of restoring an older image.
+//!
+//! A label therefore records the changes that the last Docker API update made outside the task spec. The record becomes
+//! invalid when `clusterctl` changes the service.
 
 use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::types::v1 as pb;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::as_sent::{MAX_LABEL_BYTES, hash};
+use super::as_sent::{MAX_LABEL_BYTES, short_hash};
 use super::types::{Labels, Spec};
 use super::{PREVIOUS_LABEL, patch};
 
@@ -64,7 +66,7 @@ pub fn write_label(
     let mut record = UpdateRecord {
         revision,
         is_same_task,
-        hash: hash(&after),
+        hash: short_hash(&after),
         patch: patch::diff(&after, &before),
     };
     if json!(record).to_string().len() > MAX_LABEL_BYTES {
@@ -79,7 +81,7 @@ impl UpdateRecord {
         let record: Self =
             serde_json::from_str(service.spec.as_ref()?.labels.get(PREVIOUS_LABEL)?).ok()?;
         let revision = if record.is_same_task { service.revision } else { service.previous };
-        (record.revision == revision && record.hash == hash(&service_fields(current)))
+        (record.revision == revision && record.hash == short_hash(&service_fields(current)))
             .then_some(record)
     }
 

@@ -40,7 +40,7 @@ fn try_create(sent: &Value) -> Result<PreparedSpec, DockerError> {
     with_refs(|refs| create(lenient::from_value(sent)?, refs))
 }
 
-fn created(sent: &Value) -> pb::Service {
+fn create_service(sent: &Value) -> pb::Service {
     stored_service(try_create(sent).unwrap().spec)
 }
 
@@ -61,7 +61,7 @@ fn try_update(
     with_refs(|refs| update(lenient::from_value(sent)?, service, version, refs))
 }
 
-fn updated(service: &pb::Service, sent: &Value) -> pb::Service {
+fn update_service(service: &pb::Service, sent: &Value) -> pb::Service {
     apply_spec(service, try_update(service, sent, API_VERSION).unwrap().spec)
 }
 
@@ -86,7 +86,7 @@ fn options(service: &pb::Service) -> pb::ContainerOptions {
 }
 
 /// Returns a minimal spec with the merge patch `overrides` applied.
-fn web(overrides: Value) -> Value {
+fn web_spec(overrides: Value) -> Value {
     let mut spec =
         json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": { "Image": "web:1" } } });
     patch::apply(&mut spec, &overrides);
@@ -94,7 +94,7 @@ fn web(overrides: Value) -> Value {
 }
 
 fn web_with_container(overrides: Value) -> Value {
-    web(json!({ "TaskTemplate": { "ContainerSpec": overrides } }))
+    web_spec(json!({ "TaskTemplate": { "ContainerSpec": overrides } }))
 }
 
 /// Returns a spec with every supported field, in the form that Swarm returns.
@@ -121,7 +121,7 @@ fn address_uses_prefix_length_of_its_subnet() {
 fn env_values_leak_neither_to_labels_nor_discover_scope() {
     let mut sent = full_spec();
     sent["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["UNSET", "PASSWORD=sesame"]);
-    let service = updated(&created(&sent), &sent);
+    let service = update_service(&create_service(&sent), &sent);
     assert!(!json!(stored_spec(&service).labels).to_string().contains("sesame"));
     let rights = CallerRights { scope: AccessScope::Discover, ..CallerRights::UNRESTRICTED };
     assert_eq!(

@@ -32,13 +32,13 @@ const FEATURE_FLAGS: [&str; 11] = [
     "BridgeNfIp6tables",
 ];
 
-pub fn info(
+pub fn info_json(
     objects: &ClusterSnapshot,
     cluster: &GetClusterResponse,
     rights: &CallerRights,
     now_ms: u64,
 ) -> Value {
-    let swarm_nodes = nodes::all(objects, cluster);
+    let swarm_nodes = nodes::swarm_nodes(objects, cluster);
     let local = nodes::local_node(&swarm_nodes, rights);
     let visible = swarm_nodes.iter().filter(|node| rights.can_see_containers_on(node.id()));
     let visible: Vec<_> = visible.filter_map(|node| node.description()).collect();
@@ -121,12 +121,12 @@ fn swarm_info(
         "RemoteManagers": swarm_nodes.iter().filter_map(remote).collect::<Value>(),
         "Nodes": swarm_nodes.len(),
         "Managers": cluster.managers.len(),
-        "Cluster": swarm(cluster),
+        "Cluster": swarm_json(cluster),
     })
 }
 
 /// Renders the swarm object. Settings without an equivalent are omitted.
-pub fn swarm(cluster: &GetClusterResponse) -> Value {
+pub fn swarm_json(cluster: &GetClusterResponse) -> Value {
     json!({
         "ID": cluster.id,
         "Version": { "Index": cluster.object_version },

@@ -8,7 +8,7 @@ use cluster_wire::states::{HasState, ObservedState};
 use serde_json::{Value, json};
 
 use crate::access::CallerRights;
-use crate::containers::{TaskContainer, protocol};
+use crate::containers::{TaskContainer, protocol_name};
 use crate::time::format_time;
 use crate::{ids, networks, spec};
 
@@ -36,7 +36,7 @@ impl<'a> TaskRenderer<'a> {
             "Labels": {},
             "Spec": self.spec(container),
             "ServiceID": task.service_id,
-            "Slot": container.slot(),
+            "Slot": container.swarm_slot(),
             "NodeID": Some(&task.node_id).filter(|id| !id.is_empty()),
             "Status": status(container, self.rights),
             "DesiredState": task.desired_state,
@@ -90,7 +90,7 @@ impl<'a> TaskRenderer<'a> {
 fn status(container: &TaskContainer, rights: &CallerRights) -> Value {
     let task = container.task;
     let (message, error) = message_and_error(task);
-    let (message, error) = (rights.message(message), rights.message(error));
+    let (message, error) = (rights.redact_message(message), rights.redact_message(error));
     let state = if task.is(ObservedState::Lost) { "orphaned" } else { &task.observed_state };
     let ports = container.task_spec.host_ports.iter().filter(|_| container.is_running());
     let ports: Vec<Value> = ports.map(host_port).collect();
@@ -130,7 +130,7 @@ fn message_and_error(task: &Task) -> (&str, &str) {
 
 fn host_port(port: &PortSpec) -> Value {
     json!({
-        "Protocol": protocol(port),
+        "Protocol": protocol_name(port),
         "TargetPort": port.target,
         "PublishedPort": port.published,
         "PublishMode": "host",

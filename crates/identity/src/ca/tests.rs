@@ -1,5 +1,5 @@
 use super::*;
-use crate::testing::{DAY, ca, error_chain, member, member_signed_ago, subject};
+use crate::testing::{DAY, ca, error_chain, member, member_issued_in_past, subject};
 use crate::{Identity, LeafCertificate, Role, now_unix};
 
 fn csr() -> String {
@@ -24,7 +24,7 @@ fn ca_ignores_names_and_extensions_in_csr() {
     assert_eq!(leaf.not_before, now - 3600);
     assert_eq!(leaf.not_after, now + DAY.as_secs());
     assert!(leaf.is_valid_at(now) && !leaf.is_valid_at(now + 2 * DAY.as_secs()));
-    let ders = certificate::chain_der(&chain).unwrap();
+    let ders = certificate::pem_to_der_chain(&chain).unwrap();
     assert_eq!(ders.len(), 2);
     assert_eq!(CaDigest::from_der(&ders[1]), ca.digest());
     let parsed = certificate::parse(&ders[0]).unwrap();
@@ -47,7 +47,7 @@ fn repeated_der_csr_gets_distinct_serial_numbers() {
     let subject = subject(&ca, Role::Manager, "node1");
     let serial = || {
         let chain = ca.sign(&der, &subject, now_unix(), DAY).unwrap();
-        let leaf = certificate::chain_der(&chain).unwrap().remove(0);
+        let leaf = certificate::pem_to_der_chain(&chain).unwrap().remove(0);
         certificate::parse(&leaf).unwrap().raw_serial().to_vec()
     };
     assert_ne!(serial(), serial());
@@ -56,7 +56,7 @@ fn repeated_der_csr_gets_distinct_serial_numbers() {
 #[test]
 fn root_is_valid_for_twenty_years() {
     let ca = ca("clusterone");
-    let root = certificate::chain_der(ca.cert_pem()).unwrap().remove(0);
+    let root = certificate::pem_to_der_chain(ca.cert_pem()).unwrap().remove(0);
     let root = certificate::parse(&root).unwrap();
     let years = (root.validity().not_after.timestamp() - now_unix().cast_signed()) / (365 * 86400);
     assert!((19..=20).contains(&years), "{years}");
@@ -70,8 +70,8 @@ fn reloaded_ca_signs_under_the_same_root() {
     assert_eq!(second.digest(), first.digest());
     assert_eq!(second.cluster_id(), "clusterone");
     let identity = second.issue(&subject(&second, Role::Admin, "root"), now_unix(), DAY).unwrap();
-    let leaf = certificate::chain_der(&identity.chain_pem).unwrap().remove(0);
-    let roots = certificate::chain_der(first.cert_pem()).unwrap();
+    let leaf = certificate::pem_to_der_chain(&identity.chain_pem).unwrap().remove(0);
+    let roots = certificate::pem_to_der_chain(first.cert_pem()).unwrap();
     certificate::check_issued_by(&leaf, &roots).unwrap();
 }
 
@@ -84,7 +84,7 @@ fn corrupt_or_mismatched_ca_fails_to_load() {
     let bad_key = SecretPem::new("garbage");
     assert!(matches!(error(one.cert_pem(), &bad_key), CaError::RootKey(_)));
     let leaf = one.issue(&subject(&one, Role::Manager, "node1"), now_unix(), DAY).unwrap();
-    assert!(matches!(error(&leaf.chain_pem, &leaf.key_pem), CaError::NotRoot));
+    assert!(matches!(error(&leaf.chain_pem, &leaf.key_pem), CaError::NotClusterCa));
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn cross_signed_ca_issues_valid_identities() {
 #[test]
 fn expired_certificate_is_verified_by_signature() {
     let (ours, other) = (ca("0000000000001"), ca("0000000000001"));
-    let expired = member_signed_ago(&ours, Role::Worker, "0000000000002", DAY * 20);
+    let expired = member_issued_in_past(&ours, Role::Worker, "0000000000002", DAY * 20);
     let signature = expired.sign(b"words").unwrap();
     let verify = |cas: &str, message: &[u8], signature: &[u8]| {
         LeafCertificate::verify(&expired.chain_pem, cas, message, signature)

@@ -15,8 +15,9 @@ impl Context {
 
     /// Records the manager addresses from a manager's response. Returns whether the context changed.
     ///
-    /// `managers` is never modified. The report is ignored if it contains no known address: the user then reaches the
-    /// cluster through custom host names or tunnels, and could not use the managers' own addresses.
+    /// `managers` is never modified. The reported list is ignored if it shares no address with this context. In that
+    /// case the user reaches the cluster through custom host names or tunnels, so the managers' own addresses would be
+    /// unreachable.
     pub fn learn(&mut self, reported: &[String]) -> bool {
         let known = self.contacts();
         let previous = if self.learned.is_empty() { &self.managers } else { &self.learned };

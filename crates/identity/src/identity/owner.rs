@@ -1,5 +1,5 @@
-//! Identifies the node that owns a data directory, without loading its private key. The key may be sealed, and the
-//! caller may only need to know whether the directory is in use.
+//! Identifies the node that owns a data directory, without loading the node's private key. The key may be sealed
+//! (encrypted), and the caller may only need to know whether the directory is in use.
 
 use std::io;
 use std::path::Path;
@@ -30,7 +30,7 @@ impl DataDirOwner {
         };
         let stored: StoredIdentity = serde_json::from_str(&text)
             .map_err(|source| IdentityError::Damaged { path, source })?;
-        let current = certificate::chain_der(&stored.ca).unwrap_or_default();
+        let current = certificate::pem_to_der_chain(&stored.ca).unwrap_or_default();
         let current = current.iter().map(|der| CaDigest::from_der(der).to_string());
         let ca_digests = current.chain(stored.former_cas).collect();
         let StoredIdentity { cluster_id, node_id, role, .. } = stored;

@@ -2,7 +2,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use super::*;
-use crate::testing::{DAY, ca, member, member_signed_ago, member_signed_ahead};
+use crate::testing::{DAY, ca, member, member_issued_in_future, member_issued_in_past};
 
 fn store_in_temp_dir(identity: &Identity) -> (tempfile::TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
@@ -77,7 +77,8 @@ fn bit_flips_never_load_a_different_identity() {
         // Some bit flips are harmless, such as in a PEM line break. The loaded identity must then be unchanged.
         if let Ok(loaded) = Identity::load(dir.path()) {
             assert_eq!(loaded.subject(), identity.subject(), "byte {offset}");
-            let ders = |identity: &Identity| certificate::chain_der(&identity.chain_pem).unwrap();
+            let ders =
+                |identity: &Identity| certificate::pem_to_der_chain(&identity.chain_pem).unwrap();
             assert_eq!(ders(&loaded)[0], ders(&identity)[0], "byte {offset}");
         }
     }
@@ -92,7 +93,7 @@ fn mismatched_fields_have_specific_errors() {
     ));
     assert!(matches!(
         load_corrupted(|value| value["ca"] = other.ca_pem.clone().into()),
-        IdentityError::ForeignCa
+        IdentityError::UntrustedCa
     ));
     assert!(matches!(load_corrupted(|value| value["key"] = "".into()), IdentityError::Key(_)));
     assert!(matches!(
@@ -123,12 +124,13 @@ fn mismatched_fields_have_specific_errors() {
 #[test]
 fn validity_period_is_checked_by_default() {
     let ca = ca("clusterone");
-    let (dir, _) = store_in_temp_dir(&member_signed_ago(&ca, Role::Manager, "node1", 3 * DAY));
+    let (dir, _) = store_in_temp_dir(&member_issued_in_past(&ca, Role::Manager, "node1", 3 * DAY));
     let error = Identity::load(dir.path()).unwrap_err();
     assert!(matches!(error, IdentityError::Expired { .. }), "{error:?}");
-    assert_eq!(Identity::load_any_age(dir.path()).unwrap().node_id, "node1");
+    assert_eq!(Identity::load_ignoring_expiry(dir.path()).unwrap().node_id, "node1");
 
-    let (dir, _) = store_in_temp_dir(&member_signed_ahead(&ca, Role::Manager, "node1", 2 * DAY));
+    let (dir, _) =
+        store_in_temp_dir(&member_issued_in_future(&ca, Role::Manager, "node1", 2 * DAY));
     let error = Identity::load(dir.path()).unwrap_err();
     assert!(matches!(error, IdentityError::NotYetValid { .. }), "{error:?}");
     assert!(error.to_string().contains("clock"), "{error}");

@@ -13,14 +13,15 @@ use rcgen::{
 
 use super::chain::{CertificateChain, RouteCertError};
 use super::key::generate;
-use crate::ca::{BACKDATE, ROOT_VALIDITY, base_params};
+use crate::ca::{BACKDATE_PERIOD, ROOT_VALIDITY, base_params};
 use crate::certificate::certificate_pem;
 use crate::secret::SecretPem;
 
 const LEAF_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Maximum length of a common name (`ub-common-name` in RFC 5280).
 const MAX_COMMON_NAME_LEN: usize = 64;
-/// The space makes this an invalid cluster id, so the root cannot be mistaken for a cluster CA.
+/// Organization (O) of the certificates. A cluster CA has its cluster id there. A cluster id cannot contain a space, so
+/// this root cannot be mistaken for a cluster CA.
 const ORGANIZATION: &str = "Cluster routes";
 
 pub struct RouteCa {
@@ -60,7 +61,7 @@ impl RouteCa {
     /// have.
     pub fn issue(&self, host: &str, now_unix: u64) -> Result<CertificateChain, RouteCertError> {
         let key = generate()?;
-        let mut params = base_params(now_unix, LEAF_VALIDITY - BACKDATE);
+        let mut params = base_params(now_unix, LEAF_VALIDITY - BACKDATE_PERIOD);
         params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
         if host.len() <= MAX_COMMON_NAME_LEN {
             params.distinguished_name.push(DnType::CommonName, host);

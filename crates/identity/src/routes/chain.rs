@@ -49,7 +49,7 @@ pub enum RouteCertError {
     )]
     NoDnsNames { host: String },
     #[error("the certificate is not for servers: its extended key usage lacks `serverAuth`")]
-    NotForServers,
+    NoServerAuthUsage,
     #[error("the certificate cannot be served")]
     Unusable(#[source] rustls::Error),
     #[error("the certificate expired at {}", format_date(*.0))]
@@ -72,7 +72,7 @@ pub enum ChainWarning {
     #[error("the certificates were put in order, the host's own first")]
     Reordered,
     #[error("the certificate of `{0}` is no part of the chain and was left out")]
-    Unrelated(String),
+    UnrelatedCertificate(String),
     #[error(
         "the chain has no intermediate, so clients must trust `{0}` itself; from certbot give \
          fullchain.pem, not cert.pem"
@@ -160,7 +160,7 @@ pub fn trusted_roots(text: &str) -> Result<RootCertStore, RouteCertError> {
 
 /// Returns the authority key identifier and the serial number of the first certificate in a chain. Together they
 /// identify the certificate in ACME Renewal Information (RFC 9773).
-pub fn renewal_id_parts(chain_pem: &str) -> Option<(Vec<u8>, Vec<u8>)> {
+pub fn acme_renewal_id(chain_pem: &str) -> Option<(Vec<u8>, Vec<u8>)> {
     let der = CertificateDer::from_pem_slice(chain_pem.as_bytes()).ok()?;
     let leaf = parse(&der).ok()?;
     let issuer =
@@ -207,7 +207,7 @@ fn check_leaf(host: &str, leaf: &X509Certificate<'_>, now_unix: u64) -> Result<(
     }
     let usage = leaf.extended_key_usage().ok().flatten();
     if usage.is_some_and(|usage| !usage.value.server_auth && !usage.value.any) {
-        return Err(RouteCertError::NotForServers);
+        return Err(RouteCertError::NoServerAuthUsage);
     }
     if not_after(leaf) <= now_unix {
         return Err(RouteCertError::Expired(not_after(leaf)));
@@ -243,7 +243,9 @@ fn chain_warnings(
     }
     let unrelated = (0..certs.len()).filter(|index| !order.contains(index));
     warnings.extend(
-        unrelated.take(MAX_DISPLAYED_NAMES).map(|index| ChainWarning::Unrelated(subject(index))),
+        unrelated
+            .take(MAX_DISPLAYED_NAMES)
+            .map(|index| ChainWarning::UnrelatedCertificate(subject(index))),
     );
     let leaf = &certs[order[0]];
     if order.len() == 1 && leaf.subject() != leaf.issuer() {

@@ -140,7 +140,10 @@ fn chain_is_reordered_and_unrelated_blocks_dropped() {
     let issuer = "O=Company, CN=Issuing".to_owned();
     assert_eq!(
         incomplete.warnings,
-        [ChainWarning::Unrelated("CN=Root".into()), ChainWarning::NoIntermediate(issuer)]
+        [
+            ChainWarning::UnrelatedCertificate("CN=Root".into()),
+            ChainWarning::NoIntermediate(issuer)
+        ]
     );
 
     let parse =
@@ -168,7 +171,7 @@ fn route_ca_certificates_pass_strict_verification() {
     for (host, hostname) in [("nas", "nas"), ("*.lab.internal", "a.lab.internal"), (&long, &long)] {
         let chain = ca.issue(host, now_unix()).unwrap();
         assert_eq!(chain.not_after - chain.not_before, 90 * 86_400);
-        assert!(renewal_id_parts(&chain.chain_pem).is_some());
+        assert!(acme_renewal_id(&chain.chain_pem).is_some());
         std::fs::write(pki.0.path().join("leaf"), chain.chain_pem).unwrap();
         let strict = "verify -x509_strict -purpose sslserver -auth_level 2 -CAfile root";
         pki.openssl(&format!("{strict} -verify_hostname {hostname} leaf"));

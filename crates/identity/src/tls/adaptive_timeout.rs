@@ -16,13 +16,13 @@ const MAX_DOUBLINGS: u32 = 4;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AdaptiveTimeout {
     /// Number of connections and connection attempts that timed out since the last stable connection.
-    timeouts: u32,
+    timeout_count: u32,
 }
 
 impl AdaptiveTimeout {
     /// Returns the timeout `base` multiplied by the current factor.
     pub fn scale(&self, base: Duration) -> Duration {
-        base * (1 << self.timeouts.min(MAX_DOUBLINGS))
+        base * (1 << self.timeout_count.min(MAX_DOUBLINGS))
     }
 
     /// Records that a connection or connection attempt ended after `duration`. Returns whether the connection was
@@ -30,10 +30,10 @@ impl AdaptiveTimeout {
     pub fn record_disconnect(&mut self, duration: Duration, timed_out: bool) -> bool {
         let stable = duration >= STABLE_AFTER;
         if stable {
-            self.timeouts = 0;
+            self.timeout_count = 0;
         }
         if timed_out {
-            self.timeouts = self.timeouts.saturating_add(1);
+            self.timeout_count = self.timeout_count.saturating_add(1);
         }
         stable
     }

@@ -46,24 +46,25 @@ enum ClientAuth {
 
 impl TlsClient {
     /// Creates a gRPC client that accepts any manager of the cluster.
-    pub fn manager(identity: &TlsIdentity) -> Self {
+    pub fn for_any_manager(identity: &TlsIdentity) -> Self {
         Self::member(identity, AlpnProtocol::Grpc, Role::Manager, None)
     }
 
     /// Creates a gRPC client that accepts only the manager `node_id`. Managers use it among themselves, because an
     /// address may have been reassigned to another manager.
-    pub fn manager_node(identity: &TlsIdentity, node_id: &str) -> Self {
+    pub fn for_manager(identity: &TlsIdentity, node_id: &str) -> Self {
         Self::member(identity, AlpnProtocol::Grpc, Role::Manager, Some(node_id))
     }
 
     /// Creates a routing mesh client that accepts only the worker `node_id`.
-    pub fn mesh(identity: &TlsIdentity, node_id: &str) -> Self {
+    pub fn for_mesh_peer(identity: &TlsIdentity, node_id: &str) -> Self {
         Self::member(identity, AlpnProtocol::Mesh, Role::Worker, Some(node_id))
     }
 
-    /// Creates a routing mesh client that accepts any worker of the cluster. Sessions are cached by server name, so
-    /// [`TlsClient::mesh`] reconnects faster.
-    pub fn mesh_any(identity: &TlsIdentity) -> Self {
+    /// Creates a routing mesh client that accepts any worker of the cluster. Sessions are cached by server name, which
+    /// this client uses for all workers alike, so [`TlsClient::for_mesh_peer`] resumes sessions more reliably and reconnects
+    /// faster.
+    pub fn for_any_mesh_peer(identity: &TlsIdentity) -> Self {
         Self::member(identity, AlpnProtocol::Mesh, Role::Worker, None)
     }
 
@@ -151,12 +152,13 @@ impl TlsClient {
         })?;
         socket.set_tcp_options();
         let to_error =
-            |error| ConnectError::from_tls(address, &params.expected, params.pinned, error);
+            |error| ConnectError::from_tls(address, &params.expected_server, params.pinned, error);
         let tls = TlsConnector::from(params.config)
             .connect(params.name, socket)
             .await
             .map_err(to_error)?;
-        let leaf = check_peer(address, &tls, params.role, params.protocol, &params.expected)?;
+        let leaf =
+            check_peer(address, &tls, params.role, params.protocol, &params.expected_server)?;
         if let ClientAuth::Member { identity, .. } = &self.auth
             && identity.is_denied(&leaf.subject.node_id)
         {
@@ -211,7 +213,7 @@ impl TlsClient {
             address: address.into(),
             expected: expected.clone(),
         })?;
-        Ok(HandshakeParams { config, name, role, protocol, expected, pinned })
+        Ok(HandshakeParams { config, name, role, protocol, expected_server: expected, pinned })
     }
 }
 
@@ -221,7 +223,7 @@ struct HandshakeParams {
     role: Role,
     protocol: AlpnProtocol,
     /// Description of the expected server, for error messages.
-    expected: String,
+    expected_server: String,
     pinned: bool,
 }
 
@@ -310,7 +312,8 @@ impl AsyncRead for ClientStream {
 
 forward_async_write!(ClientStream);
 
-/// Timeouts and flow control of a gRPC channel. The defaults suit a lease of a few seconds.
+/// Timeouts and flow control of a gRPC channel. The defaults detect a dead peer within a few seconds, which suits a
+/// worker's lease.
 #[derive(Clone, Debug)]
 pub struct ChannelOptions {
     /// Timeout of each connection attempt, including TCP, TLS and the server's first bytes.

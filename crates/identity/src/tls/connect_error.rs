@@ -85,11 +85,11 @@ pub enum ConnectError {
         "{address} refused our certificate as expired or not valid yet: the clock here or there \
          is wrong, or the certificate must be renewed"
     )]
-    RejectedValidity { address: String },
+    LocalCertDatesRejected { address: String },
     #[error("{address} refused our certificate: it is from another cluster")]
-    RejectedIssuer { address: String },
+    LocalCertIssuerRejected { address: String },
     #[error("{address} refused our certificate: a {role} is not expected there")]
-    RejectedRole { address: String, role: Role },
+    LocalRoleRejected { address: String, role: Role },
     #[error("the TLS handshake with {address} failed")]
     Handshake {
         address: String,
@@ -123,13 +123,13 @@ impl ConnectError {
                 Self::WrongProtocol { address }
             }
             rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
-                Self::RejectedValidity { address }
+                Self::LocalCertDatesRejected { address }
             }
             rustls::Error::AlertReceived(
                 AlertDescription::UnknownCA
                 | AlertDescription::DecryptError
                 | AlertDescription::BadCertificate,
-            ) => Self::RejectedIssuer { address },
+            ) => Self::LocalCertIssuerRejected { address },
             _ => Self::Handshake { address, source: Arc::new(error) },
         }
     }

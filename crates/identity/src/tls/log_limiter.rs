@@ -14,7 +14,7 @@ pub struct LogRateLimiter {
 impl LogRateLimiter {
     /// Returns `None` if this line must be suppressed. Otherwise returns the number of lines suppressed since the last
     /// logged line.
-    pub fn check(&mut self, now: Instant) -> Option<u64> {
+    pub fn try_acquire(&mut self, now: Instant) -> Option<u64> {
         if self
             .last_logged
             .is_some_and(|last_logged| now.duration_since(last_logged) < LOG_INTERVAL)
@@ -35,10 +35,10 @@ mod tests {
     fn allows_one_line_per_interval_and_counts_suppressed() {
         let mut limiter = LogRateLimiter::default();
         let start = Instant::now();
-        assert_eq!(limiter.check(start), Some(0));
-        assert_eq!(limiter.check(start + Duration::from_secs(1)), None);
-        assert_eq!(limiter.check(start + Duration::from_secs(9)), None);
-        assert_eq!(limiter.check(start + LOG_INTERVAL), Some(2));
-        assert_eq!(limiter.check(start + LOG_INTERVAL * 2), Some(0));
+        assert_eq!(limiter.try_acquire(start), Some(0));
+        assert_eq!(limiter.try_acquire(start + Duration::from_secs(1)), None);
+        assert_eq!(limiter.try_acquire(start + Duration::from_secs(9)), None);
+        assert_eq!(limiter.try_acquire(start + LOG_INTERVAL), Some(2));
+        assert_eq!(limiter.try_acquire(start + LOG_INTERVAL * 2), Some(0));
     }
 }

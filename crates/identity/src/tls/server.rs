@@ -52,13 +52,13 @@ pub enum AcceptError {
     #[error("the client refused the handshake")]
     RefusedByClient(#[source] rustls::Error),
     #[error("the client's certificate has expired or names no valid subject")]
-    Subject,
+    InvalidSubject,
     #[error("the client speaks another protocol")]
     WrongProtocol,
     #[error("a client with role {0} is not expected on this port")]
     WrongRole(Role),
     #[error("node {0} was removed from the cluster")]
-    Removed(String),
+    NodeRemoved(String),
     #[error("the TLS handshake failed")]
     Handshake(#[source] io::Error),
 }
@@ -80,7 +80,7 @@ impl TlsPeer {
     /// Returns whether the first CA in `ca_pem` directly issued the certificate, regardless of the chain that the peer
     /// presented.
     pub fn is_issued_by(&self, ca_pem: &str) -> bool {
-        let roots = crate::certificate::chain_der(ca_pem).unwrap_or_default();
+        let roots = crate::certificate::pem_to_der_chain(ca_pem).unwrap_or_default();
         let first = &roots[..roots.len().min(1)];
         crate::certificate::check_issued_by(&self.certificate, first).is_ok()
     }
@@ -138,11 +138,11 @@ impl TlsServer {
         if self.protocol == AlpnProtocol::Mesh {
             match &peer {
                 Some(peer) if self.identity.is_denied(&peer.node_id) => {
-                    return Err(AcceptError::Removed(peer.node_id.clone()));
+                    return Err(AcceptError::NodeRemoved(peer.node_id.clone()));
                 }
                 Some(peer) if peer.role == Role::Worker => {}
                 Some(peer) => return Err(AcceptError::WrongRole(peer.role)),
-                None => return Err(AcceptError::Subject),
+                None => return Err(AcceptError::InvalidSubject),
             }
         }
         Ok(TlsConn { tls, info: PeerInfo { addr, peer }, _permit: None, deadline: None })
@@ -152,9 +152,9 @@ impl TlsServer {
 /// Extracts the peer from its certificate. The validity period is checked again, because a resumed session reuses the
 /// certificate of the original handshake.
 fn parse_peer(der: &[u8]) -> Result<TlsPeer, AcceptError> {
-    let leaf = LeafCertificate::from_der(der).map_err(|_| AcceptError::Subject)?;
+    let leaf = LeafCertificate::from_der(der).map_err(|_| AcceptError::InvalidSubject)?;
     if !leaf.is_valid_at(crate::now_unix()) {
-        return Err(AcceptError::Subject);
+        return Err(AcceptError::InvalidSubject);
     }
     let subject = leaf.subject;
     Ok(TlsPeer {
@@ -269,7 +269,7 @@ forward_async_write!(TlsConn);
 /// Pass the stream to `Server::serve_with_incoming` or `serve_with_incoming_shutdown`. It never yields an error: a
 /// failed accept or handshake is logged, with a rate limit, and skipped.
 pub fn serve_tls(listener: impl Into<NetListener>, server: TlsServer) -> TlsIncoming {
-    serve_bounded(listener.into(), server, MAX_HANDSHAKES, std::future::pending())
+    serve_with_handshake_limit(listener.into(), server, MAX_HANDSHAKES, std::future::pending())
 }
 
 /// Like [`serve_tls`], with graceful shutdown. Once `shutdown` completes, new connections are refused, and the stream
@@ -279,10 +279,10 @@ pub fn serve_tls_until(
     server: TlsServer,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> TlsIncoming {
-    serve_bounded(listener.into(), server, MAX_HANDSHAKES, shutdown)
+    serve_with_handshake_limit(listener.into(), server, MAX_HANDSHAKES, shutdown)
 }
 
-pub(crate) fn serve_bounded(
+pub(crate) fn serve_with_handshake_limit(
     listener: NetListener,
     server: TlsServer,
     max_handshakes: usize,
@@ -291,11 +291,11 @@ pub(crate) fn serve_bounded(
     let (ready, connections) = mpsc::channel(MAX_READY_CONNECTIONS);
     let accept_loop = AcceptLoop {
         server,
-        ready,
+        established_tx: ready,
         max_handshakes,
         queue: HandshakeQueue::new(),
         handshakes: JoinSet::new(),
-        oldest_first: VecDeque::new(),
+        handshakes_by_age: VecDeque::new(),
         rejection_log: LogRateLimiter::default(),
         accept_error_log: LogRateLimiter::default(),
         overflow_log: LogRateLimiter::default(),
@@ -335,11 +335,11 @@ type HandshakeResult = Result<(), (SocketAddr, AcceptError)>;
 
 struct AcceptLoop {
     server: TlsServer,
-    ready: mpsc::Sender<TlsConn>,
+    established_tx: mpsc::Sender<TlsConn>,
     max_handshakes: usize,
     queue: HandshakeQueue<(NetSocket, SocketAddr)>,
     handshakes: JoinSet<HandshakeResult>,
-    oldest_first: VecDeque<(Instant, AbortHandle)>,
+    handshakes_by_age: VecDeque<(Instant, AbortHandle)>,
     rejection_log: LogRateLimiter,
     accept_error_log: LogRateLimiter,
     overflow_log: LogRateLimiter,
@@ -361,14 +361,14 @@ impl AcceptLoop {
                 accepted = accept(listener.as_mut()) => match accepted {
                     Ok(client) => self.enqueue(client),
                     Err(error) => {
-                        if let Some(suppressed) = self.accept_error_log.check(Instant::now()) {
+                        if let Some(suppressed) = self.accept_error_log.try_acquire(Instant::now()) {
                             tracing::warn!(%error, suppressed, "accepting a connection failed");
                         }
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 },
                 () = tokio::time::sleep_until(evict_at.into()), if !self.queue.is_empty() => {
-                    if let Some((_, oldest)) = self.oldest_first.pop_front() {
+                    if let Some((_, oldest)) = self.handshakes_by_age.pop_front() {
                         oldest.abort();
                     }
                 }
@@ -379,7 +379,7 @@ impl AcceptLoop {
     fn enqueue(&mut self, client: (NetSocket, SocketAddr)) {
         let now = Instant::now();
         if let Some((_, addr)) = self.queue.push(client, now)
-            && let Some(suppressed) = self.overflow_log.check(now)
+            && let Some(suppressed) = self.overflow_log.try_acquire(now)
         {
             tracing::warn!(%addr, suppressed, "TLS handshake queue is full; dropped the oldest connection");
         }
@@ -398,7 +398,7 @@ impl AcceptLoop {
     }
 
     fn start_handshake(&mut self, socket: NetSocket, addr: SocketAddr) {
-        let (server, ready) = (self.server.clone(), self.ready.clone());
+        let (server, ready) = (self.server.clone(), self.established_tx.clone());
         let runtime = server.handshake_runtime.clone().unwrap_or_else(Handle::current);
         let handshake = async move {
             let connection = server.accept(socket, addr).await.map_err(|error| (addr, error))?;
@@ -407,18 +407,19 @@ impl AcceptLoop {
             Ok(())
         };
         let handshake = self.handshakes.spawn_on(handshake, &runtime);
-        if self.oldest_first.len() >= 2 * self.max_handshakes {
-            self.oldest_first.retain(|(_, handshake)| !handshake.is_finished());
+        if self.handshakes_by_age.len() >= 2 * self.max_handshakes {
+            self.handshakes_by_age.retain(|(_, handshake)| !handshake.is_finished());
         }
-        self.oldest_first.push_back((Instant::now(), handshake));
+        self.handshakes_by_age.push_back((Instant::now(), handshake));
     }
 
     /// Returns the time at which the oldest running handshake may be aborted to free its slot.
     fn evict_at(&mut self) -> Instant {
-        while self.oldest_first.front().is_some_and(|(_, handshake)| handshake.is_finished()) {
-            self.oldest_first.pop_front();
+        while self.handshakes_by_age.front().is_some_and(|(_, handshake)| handshake.is_finished()) {
+            self.handshakes_by_age.pop_front();
         }
-        let started = self.oldest_first.front().map_or_else(Instant::now, |(started, _)| *started);
+        let started =
+            self.handshakes_by_age.front().map_or_else(Instant::now, |(started, _)| *started);
         started + EVICT_HANDSHAKE_AFTER
     }
 
@@ -429,7 +430,7 @@ impl AcceptLoop {
             tracing::debug!(%addr, error = &error as &dyn std::error::Error, "connection closed early");
             return;
         }
-        match self.rejection_log.check(Instant::now()) {
+        match self.rejection_log.try_acquire(Instant::now()) {
             Some(suppressed) => tracing::warn!(
                 %addr, suppressed, error = &error as &dyn std::error::Error, "connection refused"
             ),

@@ -15,7 +15,7 @@ use tonic::body::Body;
 use tonic::transport::{Channel, Server};
 use tower::ServiceExt;
 
-use crate::tls::server::serve_bounded;
+use crate::tls::server::serve_with_handshake_limit;
 use crate::{AlpnProtocol, Identity, PeerInfo, TlsIdentity, TlsServer};
 
 /// This timeout only stops a hung test.
@@ -54,7 +54,8 @@ async fn start_server(identity: &TlsIdentity) -> TestServer {
 async fn start_bounded_server(identity: &TlsIdentity, max_handshakes: usize) -> TestServer {
     let (listener, address) = listen().await;
     let server = TlsServer::new(identity, AlpnProtocol::Grpc);
-    let incoming = serve_bounded(listener.into(), server, max_handshakes, std::future::pending());
+    let incoming =
+        serve_with_handshake_limit(listener.into(), server, max_handshakes, std::future::pending());
     let service = tower::service_fn(|request: http::Request<Body>| async move {
         let peer = request.extensions().get::<PeerInfo>().unwrap();
         let caller = match &peer.peer {

@@ -17,7 +17,7 @@ use crate::unpack::tar_reader::TarSource;
 const COPY_BUFFER_BYTES: usize = 256 << 10;
 
 /// Decompresses an archive into an unlinked temporary file.
-pub(super) fn spool(
+pub(super) fn decompress_to_temp_file(
     input: impl Read + Send + 'static,
     scratch: &Path,
     limits: ImageLimits,
@@ -44,18 +44,18 @@ pub(super) fn spool(
             Err(e) => return Err(decompress_error(e)),
         };
         total += n as u64;
-        check_size(total, limits)?;
+        check_archive_size(total, limits)?;
         let result = file.write_all(&buffer[..n]).and_then(|()| free_space.record_write(&file, n));
         result.io_context("writing", &path)?;
     }
     Ok(file)
 }
 
-pub(super) fn check_size(bytes: u64, limits: ImageLimits) -> Result<()> {
-    if bytes > limits.archive_bytes {
+pub(super) fn check_archive_size(bytes: u64, limits: ImageLimits) -> Result<()> {
+    if bytes > limits.max_archive_bytes {
         Err(ImageError::TooLarge {
             subject: "the archive".to_owned(),
-            limit: limits.archive_bytes,
+            limit: limits.max_archive_bytes,
             unit: "bytes",
         })
     } else {

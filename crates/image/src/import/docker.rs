@@ -11,7 +11,7 @@ use crate::digest::Digest;
 use crate::error::{ImageError, Result};
 use crate::manifest::{
     Descriptor, ImageManifest, ManifestOrIndex, OCI_CONFIG_TYPE, OCI_LAYER_TYPE, OCI_MANIFEST_TYPE,
-    malformed,
+    malformed_json_error,
 };
 use crate::reference::ImageReference;
 
@@ -29,7 +29,7 @@ struct DockerManifestEntry {
 /// an image that is missing or built for another platform is skipped instead of failing the import.
 pub(super) fn find_images(
     context: &ImportContext<'_>,
-    filter: impl Fn(&[u8]) -> bool,
+    is_new_config: impl Fn(&[u8]) -> bool,
     has_oci_images: bool,
 ) -> Result<Vec<ArchiveImage>> {
     let mut images = Vec::new();
@@ -44,7 +44,7 @@ pub(super) fn find_images(
             Err(error) => return Err(error),
         };
         let digest = Digest::sha256(&config);
-        if !filter(&config)
+        if !is_new_config(&config)
             || images.iter().any(|image: &ArchiveImage| image.config_digest == digest)
         {
             continue;
@@ -87,7 +87,7 @@ fn read_entries(context: &ImportContext<'_>) -> Result<Vec<DockerManifestEntry>>
             }
             Err(_) => "it is not a list of images",
         };
-        malformed("manifest.json", reason, e)
+        malformed_json_error("manifest.json", reason, e)
     })
 }
 
@@ -122,12 +122,12 @@ fn read_image(
         layers,
     };
     let bytes = serde_json::to_vec(&manifest)
-        .map_err(|e| malformed("manifest.json", "no manifest can be made from it", e))?;
+        .map_err(|e| malformed_json_error("manifest.json", "no manifest can be made from it", e))?;
     context.assemble_image(parse_tags(entry)?, &manifest, bytes, config, Ok(contents))
 }
 
 fn parse_tags(entry: &DockerManifestEntry) -> Result<Vec<ImageReference>> {
-    // Earlier releases of rules_oci turned a trailing newline into an empty tag.
+    // Skip empty tags: earlier releases of Bazel's rules_oci turned a trailing newline into one.
     let tags = entry.repo_tags.iter().flatten().filter(|tag| !tag.is_empty());
     tags.map(|tag| tag.parse()).collect()
 }

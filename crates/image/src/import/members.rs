@@ -12,7 +12,9 @@ use std::sync::Arc;
 
 use tar::EntryType;
 
-use super::archive_file::{FileSection, SeekingSource, check_cancelled, check_size, spool};
+use super::archive_file::{
+    FileSection, SeekingSource, check_archive_size, check_cancelled, decompress_to_temp_file,
+};
 use crate::compression::CompressionFormat;
 use crate::digest::{Digest, DigestHasher};
 use crate::error::{ImageError, IoContext, Result};
@@ -78,13 +80,15 @@ impl ArchiveMembers {
                 let n = file.read_at(&mut magic, 0).io_context("reading", "the archive")?;
                 let file = match CompressionFormat::detect(&magic[..n]) {
                     CompressionFormat::Uncompressed => file,
-                    _ => spool(file, scratch, limits, cancel)?,
+                    _ => decompress_to_temp_file(file, scratch, limits, cancel)?,
                 };
                 index_archive(file, limits, cancel)?
             }
-            ImportSource::Stream(stream) => {
-                index_archive(spool(stream, scratch, limits, cancel)?, limits, cancel)?
-            }
+            ImportSource::Stream(stream) => index_archive(
+                decompress_to_temp_file(stream, scratch, limits, cancel)?,
+                limits,
+                cancel,
+            )?,
         };
         Ok(Self { storage, limits })
     }
@@ -157,7 +161,7 @@ impl ArchiveMembers {
 
     /// Reads a whole member into memory, up to the size limit for documents.
     pub(super) fn read_bounded(&self, content: &MemberFile) -> Result<Vec<u8>> {
-        let limit = self.limits.document_bytes;
+        let limit = self.limits.max_document_bytes;
         if content.size > limit {
             let subject = format!("`{}`", content.name);
             return Err(ImageError::TooLarge { subject, limit, unit: "bytes" });
@@ -168,9 +172,9 @@ impl ArchiveMembers {
     }
 
     /// Returns whether the members look like a root file system instead of an image.
-    pub(super) fn is_root_fs(&self) -> bool {
+    pub(super) fn looks_like_root_fs(&self) -> bool {
         match &self.storage {
-            MemberStorage::Archive { members, .. } => is_root_fs(members),
+            MemberStorage::Archive { members, .. } => looks_like_root_fs(members),
             MemberStorage::Directory(root) => {
                 root.join("etc").is_dir() && root.join("usr").is_dir()
             }
@@ -178,7 +182,7 @@ impl ArchiveMembers {
     }
 }
 
-fn is_root_fs(members: &HashMap<String, ArchiveMember>) -> bool {
+fn looks_like_root_fs(members: &HashMap<String, ArchiveMember>) -> bool {
     let has_prefix = |prefix: &str| members.keys().any(|member| member.starts_with(prefix));
     has_prefix(".dockerenv") || has_prefix("etc/") && has_prefix("usr/")
 }
@@ -223,23 +227,23 @@ fn blob_name(digest: &Digest) -> String {
 /// Indexes the members of an uncompressed archive.
 fn index_archive(file: File, limits: ImageLimits, cancel: &CancelFlag) -> Result<MemberStorage> {
     let length = file.metadata().io_context("inspecting", "the archive")?.len();
-    check_size(length, limits)?;
+    check_archive_size(length, limits)?;
     let file = Arc::new(file);
     let mut entries =
-        TarReader::new(SeekingSource::new(Arc::clone(&file), length), limits.header_bytes);
+        TarReader::new(SeekingSource::new(Arc::clone(&file), length), limits.max_header_bytes);
     let mut members = HashMap::new();
     let (mut count, mut name_bytes) = (0, 0);
     let mut bad_link = None;
     while let Some(meta) = entries.next_entry()? {
         check_cancelled(cancel)?;
         count += 1;
-        if count > limits.archive_entries && is_root_fs(&members) {
+        if count > limits.max_archive_entries && looks_like_root_fs(&members) {
             return Err(root_fs_error());
         }
-        if count > limits.archive_entries {
+        if count > limits.max_archive_entries {
             return Err(ImageError::TooLarge {
                 subject: "the archive".to_owned(),
-                limit: limits.archive_entries,
+                limit: limits.max_archive_entries,
                 unit: "entries",
             });
         }
@@ -250,16 +254,17 @@ fn index_archive(file: File, limits: ImageLimits, cancel: &CancelFlag) -> Result
             });
         }
         let name = String::from_utf8_lossy(&meta.path.join(&b'/')).into_owned();
-        name_bytes += (name.len() + meta.link.as_ref().map_or(0, Vec::len)) as u64;
-        if name_bytes > limits.path_bytes {
+        name_bytes += (name.len() + meta.link_target.as_ref().map_or(0, Vec::len)) as u64;
+        if name_bytes > limits.max_path_bytes {
             return Err(ImageError::TooLarge {
                 subject: "the archive".to_owned(),
-                limit: limits.path_bytes,
+                limit: limits.max_path_bytes,
                 unit: "bytes of names",
             });
         }
-        let link =
-            || String::from_utf8_lossy(meta.link.as_deref().unwrap_or_default()).into_owned();
+        let link = || {
+            String::from_utf8_lossy(meta.link_target.as_deref().unwrap_or_default()).into_owned()
+        };
         let member = match meta.kind {
             EntryType::Regular | EntryType::Continuous if meta.extents.is_none() => {
                 ArchiveMember::File { offset: entries.data_position(), size: meta.size }
@@ -279,8 +284,9 @@ fn index_archive(file: File, limits: ImageLimits, cancel: &CancelFlag) -> Result
         members.insert(name, member);
     }
     match bad_link {
-        // A root file system is full of such links, and the caller reports a more helpful error for it.
-        Some(error) if !is_root_fs(&members) => Err(error),
+        // An archive of a root file system has many absolute symlinks. Accept them here, so that the caller can report
+        // that the archive is not an image.
+        Some(error) if !looks_like_root_fs(&members) => Err(error),
         _ => Ok(MemberStorage::Archive { file, members }),
     }
 }

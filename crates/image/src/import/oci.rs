@@ -57,7 +57,7 @@ fn read_image(context: &ImportContext<'_>, entry: &Descriptor) -> Result<Option<
 
 /// Returns whether the archive may contain the entry's image. For platforms that it has not pulled, Docker writes only
 /// the manifest.
-fn is_present(context: &ImportContext<'_>, entry: &Descriptor) -> bool {
+fn has_image_content(context: &ImportContext<'_>, entry: &Descriptor) -> bool {
     let document = || ManifestOrIndex::parse(&context.members.read_document(entry).ok()?, "").ok();
     match context.members.has_blob(entry).then(document) {
         None => false,
@@ -78,8 +78,10 @@ fn select_manifest(
     let (name, host) = (display_name(entry), Platform::host());
     let choose = |index: &ImageIndex| {
         let any_present =
-            index.manifests.iter().any(|d| !d.is_attestation() && is_present(context, d));
-        index.select_platform(&host, &name, |d| !any_present || is_present(context, d)).cloned()
+            index.manifests.iter().any(|d| !d.is_attestation() && has_image_content(context, d));
+        index
+            .select_platform(&host, &name, |d| !any_present || has_image_content(context, d))
+            .cloned()
     };
     let single_entry_index =
         ImageIndex { schema_version: 2, media_type: String::new(), manifests: vec![entry.clone()] };

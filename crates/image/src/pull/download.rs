@@ -31,7 +31,7 @@ struct PartialDownload {
     /// A hasher in its initial state, used when the download restarts.
     initial_hasher: DigestHasher,
     /// Number of bytes received, whether written or still buffered.
-    bytes: u64,
+    received_bytes: u64,
     buffer: Vec<u8>,
 }
 
@@ -50,15 +50,15 @@ pub(super) async fn download_blob(
     on_progress: &(dyn Fn(i64) + Sync),
 ) -> Result<PathBuf> {
     let path = layout.partial_path(&descriptor.digest);
-    let (mut attempt, mut last_progress) = (0, None);
+    let (mut attempt, mut bytes_at_last_progress) = (0, None);
     loop {
         attempt += 1;
         let mut partial = PartialDownload::open(&path, &descriptor.digest).await?;
-        let resumed = partial.bytes > 0;
-        let baseline = *last_progress.get_or_insert(partial.bytes);
-        on_progress(saturating_i64(partial.bytes));
+        let resumed = partial.received_bytes > 0;
+        let baseline = *bytes_at_last_progress.get_or_insert(partial.received_bytes);
+        on_progress(saturating_i64(partial.received_bytes));
         let fetched = fetch(registry, descriptor, &mut partial, on_progress).await;
-        let bytes = partial.bytes;
+        let bytes = partial.received_bytes;
         // Keep the bytes that arrived before an error, so that the next attempt can resume.
         let flushed = partial.flush().await;
         let result = match (fetched, flushed) {
@@ -67,7 +67,7 @@ pub(super) async fn download_blob(
         };
         let Err(error) = result else { return Ok(path) };
         if bytes > baseline + descriptor.size / PROGRESS_DIVISOR {
-            (attempt, last_progress) = (1, Some(bytes));
+            (attempt, bytes_at_last_progress) = (1, Some(bytes));
         }
         let partial_was_corrupt = resumed && matches!(error, ImageError::DigestMismatch { .. });
         if (error.is_permanent() && !partial_was_corrupt) || attempt == MAX_ATTEMPTS {
@@ -85,17 +85,17 @@ async fn fetch(
     partial: &mut PartialDownload,
     on_progress: &(dyn Fn(i64) + Sync),
 ) -> Result<()> {
-    if partial.bytes >= descriptor.size && partial.bytes > 0 {
+    if partial.received_bytes >= descriptor.size && partial.received_bytes > 0 {
         return Ok(()); // complete or corrupt; the digest check decides
     }
-    let mut blob = registry.open_blob(descriptor, partial.bytes).await?;
-    if blob.offset != partial.bytes {
-        on_progress(-saturating_i64(partial.bytes));
+    let mut blob = registry.open_blob(descriptor, partial.received_bytes).await?;
+    if blob.offset != partial.received_bytes {
+        on_progress(-saturating_i64(partial.received_bytes));
         partial.restart()?;
     }
     while let Some(chunk) = registry.next_chunk(&mut blob).await? {
-        partial.bytes += chunk.len() as u64;
-        if partial.bytes > descriptor.size {
+        partial.received_bytes += chunk.len() as u64;
+        if partial.received_bytes > descriptor.size {
             partial.discard()?;
             return Err(ImageError::DigestMismatch {
                 subject: registry.describe_blob(descriptor),
@@ -131,7 +131,7 @@ impl PartialDownload {
             }
             buffer.clear();
             let output = Arc::new(Mutex::new(HashedFile { file, hasher }));
-            Ok(Self { path, output, initial_hasher, bytes, buffer })
+            Ok(Self { path, output, initial_hasher, received_bytes: bytes, buffer })
         })
         .await
     }
@@ -156,7 +156,7 @@ impl PartialDownload {
         output.file.set_len(0).io_context("truncating", &self.path)?;
         output.file.rewind().io_context("truncating", &self.path)?;
         output.hasher = self.initial_hasher.clone();
-        self.bytes = 0;
+        self.received_bytes = 0;
         Ok(())
     }
 
@@ -172,7 +172,7 @@ impl PartialDownload {
         }
         self.discard()?;
         Err(ImageError::DigestMismatch {
-            subject: format!("the downloaded blob of {} bytes", self.bytes),
+            subject: format!("the downloaded blob of {} bytes", self.received_bytes),
             expected: descriptor.digest.to_string(),
             actual: actual.to_string(),
         })

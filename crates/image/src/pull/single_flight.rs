@@ -61,7 +61,7 @@ impl Drop for SharedPull {
 }
 
 impl ActivePulls {
-    fn join(
+    fn join_or_start(
         &self,
         key: PullKey,
         store: &Arc<StoreInner>,
@@ -103,7 +103,7 @@ pub(crate) async fn pull_or_join(
     options: &RegistryOptions,
     progress_tx: Option<watch::Sender<PullProgress>>,
 ) -> Result<Image> {
-    let shared = store.pulls.join(key, store, options);
+    let shared = store.pulls.join_or_start(key, store, options);
     let mut progress = shared.progress.clone();
     let mut outcome = shared.outcome.clone();
     let forward_progress = |progress: &mut watch::Receiver<PullProgress>| {

@@ -61,13 +61,13 @@ fn origin(url: &Url) -> String {
 }
 
 pub(super) struct HostAuthenticator {
-    auth: Option<RegistryCredentials>,
+    credentials: Option<RegistryCredentials>,
     registry: String,
     /// The scope to request if the challenge names none.
     scope: String,
     allow_plaintext: bool,
     /// The most recently obtained value of the `Authorization` header.
-    header: Mutex<Option<HeaderValue>>,
+    auth_header: Mutex<Option<HeaderValue>>,
 }
 
 /// A token server's response. Either field or both may be present, and one of them may be empty.
@@ -97,16 +97,22 @@ impl HostAuthenticator {
         };
         let scope = format!("repository:{repository}:pull");
         let registry = registry.to_owned();
-        Self { auth, registry, scope, allow_plaintext, header: Mutex::new(header) }
+        Self {
+            credentials: auth,
+            registry,
+            scope,
+            allow_plaintext,
+            auth_header: Mutex::new(header),
+        }
     }
 
-    pub(super) async fn header(&self) -> Option<HeaderValue> {
-        self.header.lock().await.clone()
+    pub(super) async fn auth_header(&self) -> Option<HeaderValue> {
+        self.auth_header.lock().await.clone()
     }
 
     /// Returns whether there are credentials that have not been sent to the registry yet.
     pub(super) async fn has_unsent_credentials(&self) -> bool {
-        self.auth.is_some() && self.header.lock().await.is_none()
+        self.credentials.is_some() && self.auth_header.lock().await.is_none()
     }
 
     /// Replaces the `Authorization` header after the registry rejected `rejected`. Returns `false` if there is no other
@@ -118,13 +124,13 @@ impl HostAuthenticator {
         challenges: &[AuthChallenge],
         rejected: Option<&HeaderValue>,
     ) -> Result<bool, RequestFailure> {
-        let mut header = self.header.lock().await;
+        let mut header = self.auth_header.lock().await;
         if header.as_ref() != rejected {
             return Ok(true);
         }
         let find_challenge =
             |scheme: &str| challenges.iter().find(|challenge| challenge.scheme == scheme);
-        let fresh = match (find_challenge("bearer"), find_challenge("basic"), &self.auth) {
+        let fresh = match (find_challenge("bearer"), find_challenge("basic"), &self.credentials) {
             (_, _, Some(RegistryCredentials::RegistryToken(_))) => return Ok(false),
             (Some(challenge), _, _) => {
                 Some(bearer_header(&self.fetch_token(client, timeouts, challenge).await?)?)
@@ -148,17 +154,18 @@ impl HostAuthenticator {
     ) -> Result<String, RequestFailure> {
         let realm = challenge.param("realm").and_then(|realm| Url::parse(realm).ok());
         let realm = realm.ok_or_else(|| auth_failure("it names no server that gives tokens"))?;
-        // Some servers reject an empty service, and an empty scope grants no access.
+        // `param` treats an empty value as absent. This matters because some servers reject an empty service, and an
+        // empty scope grants no access.
         let service = challenge.param("service");
         let scope = challenge.param("scope").unwrap_or(&self.scope);
         let mut url = realm;
-        if !matches!(self.auth, Some(RegistryCredentials::IdentityToken(_))) {
+        if !matches!(self.credentials, Some(RegistryCredentials::IdentityToken(_))) {
             let mut query = url.query_pairs_mut();
             query.extend_pairs(service.map(|service| ("service", service)));
             query.extend_pairs(scope.split_whitespace().map(|scope| ("scope", scope)));
         }
         for _ in 0..MAX_REDIRECTS {
-            if self.auth.is_some() && url.scheme() != "https" && !self.allow_plaintext {
+            if self.credentials.is_some() && url.scheme() != "https" && !self.allow_plaintext {
                 return Err(auth_failure(
                     "its token server has no TLS, so no credentials are sent",
                 ));
@@ -168,7 +175,7 @@ impl HostAuthenticator {
             let mut response = RegistryResponse::send(request, remote.clone(), timeouts).await?;
             if let Some(next) = response.redirect_url() {
                 // This is usually a redirect to the same URL over HTTPS.
-                if self.auth.is_some() && next.host_str() != url.host_str() {
+                if self.credentials.is_some() && next.host_str() != url.host_str() {
                     return Err(auth_failure(
                         "its token server sends to another host with the login",
                     ));
@@ -184,7 +191,7 @@ impl HostAuthenticator {
                     failure => failure,
                 });
             }
-            let body = response.read_prefix(MAX_TOKEN_BYTES).await;
+            let body = response.read_body_prefix(MAX_TOKEN_BYTES).await;
             let issued =
                 serde_json::from_slice::<TokenResponse>(&body).ok().and_then(TokenResponse::token);
             return issued.ok_or_else(|| remote.failure("sent something else than a token"));
@@ -199,7 +206,7 @@ impl HostAuthenticator {
         service: Option<&str>,
         scope: &str,
     ) -> RequestBuilder {
-        match &self.auth {
+        match &self.credentials {
             Some(RegistryCredentials::IdentityToken(token)) => {
                 let mut form = vec![
                     ("grant_type", "refresh_token"),

@@ -57,7 +57,7 @@ struct HelperOutput {
 }
 
 impl CredentialHelper {
-    pub(super) fn is_for(&self, registry: &str) -> bool {
+    pub(super) fn serves_registry(&self, registry: &str) -> bool {
         self.registry == registry
     }
 
@@ -135,7 +135,10 @@ mod tests {
         let helper: CredentialHelper =
             "1.dkr.ecr.eu-west-1.amazonaws.com=ecr-login".parse().unwrap();
         assert_eq!(helper.program, "docker-credential-ecr-login");
-        assert!(helper.is_for("1.dkr.ecr.eu-west-1.amazonaws.com") && !helper.is_for("ecr"));
+        assert!(
+            helper.serves_registry("1.dkr.ecr.eu-west-1.amazonaws.com")
+                && !helper.serves_registry("ecr")
+        );
         for bad in ["ecr-login", "r.example=", "=x", "r.example=/bin/x", "https://r.example=x"] {
             assert!(bad.parse::<CredentialHelper>().is_err(), "{bad}");
         }
@@ -183,11 +186,11 @@ mod tests {
     async fn missing_credentials_error_names_the_helper() {
         let dir = tempfile::tempdir().unwrap();
         let registry = cluster_registries::MockRegistry::start("ecr");
-        let helpers = vec![script_helper(dir.path(), &registry.address, NOT_FOUND)];
-        let options = RegistryOptions { helpers, ..RegistryOptions::default() };
+        let credential_helpers = vec![script_helper(dir.path(), &registry.address, NOT_FOUND)];
+        let options = RegistryOptions { credential_helpers, ..RegistryOptions::default() };
         let store = ImageStore::open(&dir.path().join("images")).unwrap();
         let name = format!("{}/library/app:1", registry.address).parse().unwrap();
-        let pulled = store.ensure(&name, PullPolicy::Missing, &options, None, None).await;
+        let pulled = store.ensure_image(&name, PullPolicy::Missing, &options, None, None).await;
         let error = pulled.unwrap_err();
         assert!(!error.is_permanent());
         assert!(error.to_string().contains("helper` gives none"), "{error}");

@@ -60,7 +60,7 @@ pub(super) struct EndpointAddress<'a> {
     /// URL in the form `https://HOST[:PORT][/PATH]`.
     pub(super) url: String,
     /// `HOST[:PORT]`, which names the endpoint's directory in `certs.d`.
-    pub(super) name: &'a str,
+    pub(super) host_port: &'a str,
     pub(super) skip_verify: bool,
 }
 
@@ -72,7 +72,7 @@ impl RegistryEndpoint {
         options: &RegistryOptions,
         rate_limits: &Arc<RateLimits>,
     ) -> Result<Self, RequestFailure> {
-        let (name, cert_dirs) = (target.name.to_owned(), options.cert_dirs.clone());
+        let (name, cert_dirs) = (target.host_port.to_owned(), options.cert_dirs.clone());
         let is_plain = target.url.starts_with("http:");
         let skip_verify = target.skip_verify || is_plain;
         // Loading the system's certificates blocks.
@@ -187,7 +187,7 @@ impl RegistryEndpoint {
         let mut offset = request.offset;
         loop {
             let authenticator = self.authenticators.for_url(&url);
-            let sent_header = authenticator.header().await;
+            let sent_header = authenticator.auth_header().await;
             let response = self.send(request, offset, &url, sent_header.as_ref()).await?;
             // After a wrong or unsatisfiable range, request the whole blob instead (RFC 9110, 15.5.17).
             let is_wrong_range = match response.status() {
@@ -230,7 +230,8 @@ impl RegistryEndpoint {
                     renewals += 1;
                     self.renew_auth(&authenticator, &[], sent_header.as_ref()).await?
                 }
-                // Some registries hide private repositories from anonymous clients.
+                // Some registries answer anonymous requests for a private repository with 403 or 404 and no challenge.
+                // Log in with the challenge from `/v2/`, and retry.
                 403 | 404 if !tried_root_login && authenticator.has_unsent_credentials().await => {
                     tried_root_login = true;
                     self.authenticate_via_root(&authenticator).await?
@@ -330,7 +331,7 @@ mod tests {
             stream.write_all(response.as_bytes()).unwrap();
         });
         let target =
-            EndpointAddress { url: format!("http://{name}"), name: &name, skip_verify: true };
+            EndpointAddress { url: format!("http://{name}"), host_port: &name, skip_verify: true };
         let options = RegistryOptions::default();
         let plain = RegistryEndpoint::new(target, "web", None, &options, &Arc::default()).await;
         assert!(plain.unwrap().probe().await.is_err());

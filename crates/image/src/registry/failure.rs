@@ -72,7 +72,7 @@ impl RequestFailure {
     pub(super) async fn from_response(mut response: RegistryResponse) -> Self {
         let (status, delay) =
             (response.status(), parse_retry_after(response.headers(), SystemTime::now()));
-        let body = response.read_prefix(MAX_BODY_BYTES).await;
+        let body = response.read_body_prefix(MAX_BODY_BYTES).await;
         let ErrorBody { codes, message } = ErrorBody::parse(&body, status);
         let detail = ErrorResponse {
             external_host: response.external_host(),

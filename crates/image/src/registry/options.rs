@@ -12,14 +12,14 @@ use super::credential_helper::CredentialHelper;
 #[derive(Debug, Clone)]
 pub struct RegistryOptions {
     /// Registries that may use an untrusted certificate or plain HTTP. Registries on loopback addresses always may.
-    pub insecure: Vec<InsecureRegistry>,
+    pub insecure_registries: Vec<InsecureRegistry>,
     /// Mirrors that are tried before Docker Hub, in this order.
     pub mirrors: Vec<RegistryMirror>,
     /// Directories with per-registry certificates, in the layout of Docker's `certs.d`. The first directory that has an
     /// entry for a registry is used.
     pub cert_dirs: Vec<PathBuf>,
     /// Helpers that provide short-lived credentials. These take precedence over the credentials passed with a pull.
-    pub helpers: Vec<CredentialHelper>,
+    pub credential_helpers: Vec<CredentialHelper>,
     /// Timeout for name resolution, TCP connect and TLS handshake together.
     pub connect_timeout: Duration,
     /// Maximum idle time while reading a response.
@@ -33,11 +33,11 @@ pub struct RegistryOptions {
 impl Default for RegistryOptions {
     fn default() -> Self {
         Self {
-            insecure: Vec::new(),
+            insecure_registries: Vec::new(),
             mirrors: Vec::new(),
             cert_dirs: vec!["/etc/cluster/certs.d".into(), "/etc/docker/certs.d".into()],
-            helpers: Vec::new(),
-            // One dead name server alone takes 5 s, and dead addresses add to that.
+            credential_helpers: Vec::new(),
+            // An unresponsive name server alone delays the lookup by 5 s, and each unreachable address adds to that.
             connect_timeout: Duration::from_secs(30),
             read_timeout: Duration::from_secs(30),
             blob_timeout: Duration::from_secs(600),

@@ -11,7 +11,8 @@ use cluster_daemon::lock;
 use super::failure::ErrorResponse;
 use super::options::RegistryCredentials;
 
-/// Maximum back-off, so that a user who has bought a higher limit or opened a firewall does not wait longer than this.
+/// Maximum back-off, even if the registry requests more. The limit may be lifted sooner, for example when the user buys
+/// a higher quota or changes a firewall.
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
 
 /// Endpoint URL and credentials. Registries apply limits per client address or per authenticated user.
@@ -24,7 +25,7 @@ pub(crate) struct RateLimits(Mutex<HashMap<RateLimitKey, RetryAfter>>);
 struct RetryAfter {
     response: ErrorResponse,
     /// The end of the delay that the registry requested.
-    until: Instant,
+    requested_until: Instant,
     /// The time from which requests are sent again, even if `until` is later.
     retry_at: Instant,
 }
@@ -42,7 +43,10 @@ impl RateLimits {
         let far_future = now + Duration::from_secs(365 * 24 * 3600);
         let until = now.checked_add(delay).unwrap_or(far_future).min(far_future);
         let retry_at = now + delay.min(MAX_BACKOFF);
-        limits.insert(key.clone(), RetryAfter { response: response.clone(), until, retry_at });
+        limits.insert(
+            key.clone(),
+            RetryAfter { response: response.clone(), requested_until: until, retry_at },
+        );
     }
 
     /// If the back-off is still active, returns the registry's response and the remainder of the delay that it
@@ -54,7 +58,7 @@ impl RateLimits {
     ) -> Option<(ErrorResponse, Duration)> {
         let limits = lock(&self.0);
         let limit = limits.get(key).filter(|limit| limit.retry_at > now)?;
-        Some((limit.response.clone(), limit.until - now))
+        Some((limit.response.clone(), limit.requested_until - now))
     }
 }
 

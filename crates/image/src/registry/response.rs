@@ -86,14 +86,16 @@ impl RegistryResponse {
             Ok(Ok(chunk)) => Ok(chunk),
             Ok(Err(error)) => {
                 let (host, cause) = (&self.remote.host, root_cause(&error));
-                Err(self.remote.unreachable(format!("the connection to `{host}` broke: {cause}")))
+                Err(self
+                    .remote
+                    .connection_failure(format!("the connection to `{host}` broke: {cause}")))
             }
             Err(_) => Err(self.remote.timeout_failure()),
         }
     }
 
     /// Reads the body up to `limit` bytes.
-    pub(super) async fn read_prefix(&mut self, limit: usize) -> Vec<u8> {
+    pub(super) async fn read_body_prefix(&mut self, limit: usize) -> Vec<u8> {
         let mut bytes = Vec::new();
         while let Ok(Some(chunk)) = self.next_chunk().await {
             bytes.extend_from_slice(&chunk);
@@ -113,10 +115,10 @@ impl RemoteHost {
     }
 
     pub(super) fn failure(&self, problem: &str) -> RequestFailure {
-        self.unreachable(format!("`{}` {problem}", self.host))
+        self.connection_failure(format!("`{}` {problem}", self.host))
     }
 
-    fn unreachable(&self, reason: String) -> RequestFailure {
+    fn connection_failure(&self, reason: String) -> RequestFailure {
         if self.is_external {
             RequestFailure::ExternalHostFailed { reason }
         } else {
@@ -133,7 +135,7 @@ impl RemoteHost {
         if error.is_timeout() {
             return self.timeout_failure();
         }
-        self.unreachable(if is_plaintext_reply(error) {
+        self.connection_failure(if is_plaintext_reply(error) {
             format!(
                 "`{host}` does not speak TLS; if that is meant, start workers with --insecure-registry"
             )

@@ -33,13 +33,14 @@ pub(super) fn prune(
 pub(super) fn prune_untagged(store: &StoreInner, keep: &KeepSet) -> Result<PruneStats> {
     prune_matching(store, keep, |name, entry| {
         // Keep an image that was imported without a tag: this is its only reference, and it may exist nowhere else.
-        name.digest().is_some() && (is_replaced(name, entry) || !entry.is_loaded())
+        name.digest().is_some() && (is_replaced(name, entry) || !entry.is_from_archive())
     })
 }
 
-/// Returns whether the image was loaded from an archive and another image has since taken over its tag.
+/// Returns whether the image was loaded from an archive and another image has since taken over its tag. The store then
+/// keeps it under `name:tag@digest`.
 fn is_replaced(name: &ImageReference, entry: &RefEntry) -> bool {
-    entry.is_loaded() && name.tag().is_some() && name.digest().is_some()
+    entry.is_from_archive() && name.tag().is_some() && name.digest().is_some()
 }
 
 fn prune_matching(
@@ -68,7 +69,7 @@ pub(super) fn reclaim_space(
     let mut names = store.refs.all();
     names.sort_by_key(|(_, entry)| entry.last_used());
     for (name, _) in names {
-        if store.layout.capacity()?.free >= min_free_bytes {
+        if store.layout.capacity()?.free_bytes >= min_free_bytes {
             break;
         }
         // Check the current entry, because the image may have been used since the list was taken.
@@ -88,7 +89,7 @@ fn is_kept(store: &StoreInner, keep: &KeepSet, name: &ImageReference, entry: &Re
     keep.references.contains(name)
         || keep.digests.iter().any(|digest| entry.matches_digest(digest))
         || name.digest().is_some_and(|digest| keep.digests.contains(digest))
-        || (keep.loaded && entry.is_loaded() && !is_replaced(name, entry))
+        || (keep.keep_loaded_images && entry.is_from_archive() && !is_replaced(name, entry))
         || store.leases.is_leased(&entry.manifest)
 }
 
@@ -108,7 +109,8 @@ fn mark_and_sweep(
     freed: &mut PruneStats,
 ) -> Result<bool> {
     let layout = &store.layout;
-    // List before marking. Content that arrives later is not in these lists, and is leased or referenced by then.
+    // List the content before marking. Content that is added later is not in these lists, so this pass cannot remove
+    // it.
     let layers = list_digests(&layout.layers_dir())?;
     let blobs = list_digests(&layout.blobs_dir())?;
     let generation = store.refs.generation();
@@ -189,13 +191,13 @@ fn sweep(
     scratch: &ScratchDir,
     generation: u64,
 ) -> Result<SweepOutcome> {
-    let removed = store.leases.unless_leased(digest, || {
+    let removed = store.leases.run_unless_leased(digest, || {
         // Content gets its reference before its lease ends, so this check detects any reference that the mark phase
         // missed.
         if store.refs.generation() != generation {
             return Ok(SweepOutcome::StaleMarks);
         }
-        store.layout.discard(path, scratch)?;
+        store.layout.move_to_scratch(path, scratch)?;
         Ok(SweepOutcome::Removed)
     });
     removed.unwrap_or(Ok(SweepOutcome::Leased))

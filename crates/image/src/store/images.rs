@@ -7,7 +7,7 @@ use crate::config::ConfigDocument;
 use crate::digest::Digest;
 use crate::error::{ImageError, IoContext, Result};
 use crate::image::{Image, ImageSummary};
-use crate::manifest::{Descriptor, ManifestOrIndex, pair_layers};
+use crate::manifest::{Descriptor, ManifestOrIndex, layers_with_diff_ids};
 use crate::reference::ImageReference;
 use crate::store::layers::StagedLayer;
 use crate::store::lease::Lease;
@@ -52,7 +52,8 @@ impl StoreInner {
         let Some((manifest, documents, lease, missing)) = found.await? else {
             return Ok(None);
         };
-        // A missing layer can be restored only from its blob, which earlier versions kept.
+        // A missing layer can be restored only from its compressed blob, which only earlier releases stored. Without
+        // the blob, the image counts as absent.
         if missing.iter().any(|(blob, _)| !self.layout.blob_path(&blob.digest).exists()) {
             return Ok(None);
         }
@@ -99,7 +100,7 @@ impl StoreInner {
             return Ok(None);
         };
         let config = ConfigDocument::parse(&config, &name)?;
-        let layers = pair_layers(&parsed, &config, &name, self.layout.limits.layers)?;
+        let layers = layers_with_diff_ids(&parsed, &config, &name, self.layout.limits.max_layers)?;
         if let Some(lease) = lease {
             for (blob, diff_id) in &layers {
                 lease.add(&blob.digest);
@@ -120,8 +121,8 @@ impl StoreInner {
         Ok(Image {
             reference,
             manifest_digest,
-            layers: diff_ids.iter().map(|id| self.layout.layer_fs(id)).collect(),
-            size: self.unpacked_bytes(&diff_ids)?,
+            layers: diff_ids.iter().map(|id| self.layout.layer_fs_dir(id)).collect(),
+            unpacked_bytes: self.unpacked_bytes(&diff_ids)?,
             diff_ids,
             config: documents.config.into_config(),
             _lease: Some(Arc::new(lease)),
@@ -150,7 +151,7 @@ impl StoreInner {
                 last_used: entry.last_used(),
                 manifest_digest: entry.manifest,
                 // List the image even if one of its layers is missing.
-                size: self.unpacked_bytes(&diff_ids).unwrap_or_default(),
+                unpacked_bytes: self.unpacked_bytes(&diff_ids).unwrap_or_default(),
                 diff_ids,
             });
         }

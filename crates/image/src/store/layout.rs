@@ -66,7 +66,10 @@ impl StoreLayout {
     pub(crate) fn capacity(&self) -> Result<StoreCapacity> {
         let stats = nix::sys::statvfs::statvfs(&self.root).io_context("inspecting", &self.root)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
-        Ok(StoreCapacity { total: bytes(stats.blocks()), free: bytes(stats.blocks_available()) })
+        Ok(StoreCapacity {
+            total_bytes: bytes(stats.blocks()),
+            free_bytes: bytes(stats.blocks_available()),
+        })
     }
 
     pub(crate) fn refs_path(&self) -> PathBuf {
@@ -94,7 +97,7 @@ impl StoreLayout {
     }
 
     /// Returns the directory that is mounted as the layer.
-    pub(crate) fn layer_fs(&self, diff_id: &Digest) -> PathBuf {
+    pub(crate) fn layer_fs_dir(&self, diff_id: &Digest) -> PathBuf {
         self.layer_dir(diff_id).join("fs")
     }
 
@@ -117,9 +120,9 @@ impl StoreLayout {
         Ok(ScratchDir { path })
     }
 
-    /// Moves layers (directories that hold `fs` and the layer record) and documents to their final paths. A single
-    /// `syncfs` first flushes all their files, which may be thousands, because a rename alone does not make content
-    /// survive a power loss.
+    /// Moves layers (directories that hold `fs` and the layer record) and documents to their final paths. A rename
+    /// alone does not make content survive a power loss, so their files are flushed first. There may be thousands, so a
+    /// single `syncfs` is used.
     pub(crate) fn commit<'a>(
         &self,
         layers: impl Iterator<Item = (&'a Digest, &'a Path)>,
@@ -162,7 +165,7 @@ impl StoreLayout {
         if !path.exists() {
             return Ok(None);
         }
-        let bytes = read_bounded(&path, self.limits.document_bytes)?;
+        let bytes = read_bounded(&path, self.limits.max_document_bytes)?;
         if digest.hash_with_same_algorithm(&bytes) == *digest {
             Ok(Some(bytes))
         } else {
@@ -190,7 +193,7 @@ impl StoreLayout {
     }
 
     /// Removes a path atomically by moving it into `scratch`. The content is deleted when `scratch` is dropped.
-    pub(crate) fn discard(&self, path: &Path, scratch: &ScratchDir) -> Result<()> {
+    pub(crate) fn move_to_scratch(&self, path: &Path, scratch: &ScratchDir) -> Result<()> {
         let n = self.scratch_count.fetch_add(1, Ordering::Relaxed);
         fs::rename(path, scratch.path().join(n.to_string())).io_context("removing", path)
     }

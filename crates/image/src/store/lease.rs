@@ -19,7 +19,7 @@ impl LeaseTable {
     }
 
     /// Runs `remove` unless the digest is leased. No lease can be taken while it runs.
-    pub(crate) fn unless_leased<T>(
+    pub(crate) fn run_unless_leased<T>(
         &self,
         digest: &Digest,
         remove: impl FnOnce() -> T,
@@ -74,8 +74,8 @@ mod tests {
         a.add(&digest);
         b.add(&digest);
         drop(a);
-        assert!(leases.unless_leased(&digest, || ()).is_none());
+        assert!(leases.run_unless_leased(&digest, || ()).is_none());
         drop(b);
-        assert!(leases.unless_leased(&digest, || ()).is_some());
+        assert!(leases.run_unless_leased(&digest, || ()).is_some());
     }
 }

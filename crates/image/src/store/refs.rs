@@ -44,8 +44,8 @@ pub(crate) struct RefEntry {
 #[derive(Debug, Clone)]
 pub(crate) struct RefTarget {
     pub(crate) manifest: Digest,
-    pub(crate) index: Option<Digest>,
-    pub(crate) loaded: bool,
+    pub(crate) index_digest: Option<Digest>,
+    pub(crate) from_archive: bool,
 }
 
 impl RefEntry {
@@ -53,7 +53,7 @@ impl RefEntry {
         UNIX_EPOCH + Duration::from_secs(self.last_used_s)
     }
 
-    pub(crate) fn is_loaded(&self) -> bool {
+    pub(crate) fn is_from_archive(&self) -> bool {
         self.loaded
     }
 
@@ -161,7 +161,7 @@ impl RefStore {
     ) -> Result<()> {
         let mut state = lock(&self.state);
         let previous = state.refs.clone();
-        for (name, RefTarget { manifest, index, loaded }) in names {
+        for (name, RefTarget { manifest, index_digest: index, from_archive: loaded }) in names {
             let loaded_at_ms = loaded.then(unix_time_ms);
             let entry = RefEntry {
                 manifest,

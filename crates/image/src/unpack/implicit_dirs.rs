@@ -1,9 +1,11 @@
 //! Sets the attributes of implicit directories, which exist in a layer without an archive entry.
 //!
-//! A layer may contain `tmp/x` without an entry for `tmp`. Overlayfs shows the attributes of the topmost directory, so
-//! the implicit directory would hide the mode set by a lower layer. The attributes are therefore copied up from the
-//! lower layer once all layers of the image are present. If images share a layer and their lower layers disagree, the
-//! most recently added image wins.
+//! A layer may contain `tmp/x` without an entry for `tmp`, so `tmp` is created with default attributes. Overlayfs shows
+//! the attributes of the topmost directory, so these defaults would hide the mode set by a lower layer. The attributes
+//! are therefore copied up from the lower layer once all layers of the image are present.
+//!
+//! A layer is stored only once. If two images share it and their lower layers disagree, the most recently added image
+//! wins.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -31,8 +33,8 @@ pub(crate) fn inherit_attributes(layout: &StoreLayout, diff_ids: &[Digest]) -> R
             })?;
             let path = PathBuf::from(OsString::from_vec(bytes));
             let lower = diff_ids[..i].iter().rev();
-            let lower_dir = lower.filter_map(|id| open_dir(&layout.layer_fs(id), &path)).next();
-            let implicit_dir = open_dir(&layout.layer_fs(diff_id), &path);
+            let lower_dir = lower.filter_map(|id| open_dir(&layout.layer_fs_dir(id), &path)).next();
+            let implicit_dir = open_dir(&layout.layer_fs_dir(diff_id), &path);
             if let (Some(from), Some(to)) = (lower_dir, implicit_dir) {
                 copy_owner_and_mode(&from, &to).io_context("copying attributes to", &path)?;
             }

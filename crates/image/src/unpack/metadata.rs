@@ -29,7 +29,7 @@ pub(crate) struct EntryMetadata {
     pub(crate) kind: EntryType,
     /// The entry's path, which is empty for the root directory.
     pub(crate) path: PathComponents,
-    pub(crate) link: Option<Vec<u8>>,
+    pub(crate) link_target: Option<Vec<u8>>,
     pub(crate) mode: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
@@ -70,7 +70,7 @@ impl ExtendedHeaders {
         found.map(|(_, value)| value.as_slice()).filter(|value| !value.is_empty())
     }
 
-    pub(crate) fn number(&self, key: &str) -> Option<u64> {
+    pub(crate) fn numeric_value(&self, key: &str) -> Option<u64> {
         std::str::from_utf8(self.value(key)?).ok()?.parse().ok()
     }
 }
@@ -86,7 +86,7 @@ impl EntryMetadata {
         let link = link.or_else(|| header.link_name_bytes().map(|link| link.into_owned()));
         let old = header.as_old();
         let id = |key: &str, field: &[u8], label: &str| {
-            let id = extended.number(key).or_else(|| parse_unsigned(field));
+            let id = extended.numeric_value(key).or_else(|| parse_unsigned(field));
             let id = id.and_then(|id| u32::try_from(id).ok());
             id.ok_or_else(|| {
                 ImageError::malformed(&name, format!("its {label} is no number of 32 bits"))
@@ -106,7 +106,7 @@ impl EntryMetadata {
         Ok(Self {
             kind,
             path,
-            link,
+            link_target: link,
             mode: (mode & 0o7777) as u32,
             uid: id("uid", &old.uid, "owner")?,
             gid: id("gid", &old.gid, "group")?,

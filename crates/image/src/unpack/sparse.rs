@@ -17,8 +17,9 @@ pub(crate) struct SparseInfo {
 pub(crate) fn parse_sparse_info(
     extended: &ExtendedHeaders,
 ) -> Option<Result<SparseInfo, &'static str>> {
-    let size = extended.number("GNU.sparse.realsize").or(extended.number("GNU.sparse.size"));
-    let is_inline = extended.number("GNU.sparse.major") == Some(1);
+    let size =
+        extended.numeric_value("GNU.sparse.realsize").or(extended.numeric_value("GNU.sparse.size"));
+    let is_inline = extended.numeric_value("GNU.sparse.major") == Some(1);
     if size.is_none() && !is_inline {
         return None;
     }

@@ -34,8 +34,8 @@ pub(crate) struct StreamConfig {
 }
 
 pub(crate) struct LayerStream {
-    filled: Receiver<Result<Vec<u8>>>,
-    emptied: Sender<Vec<u8>>,
+    full_buffers: Receiver<Result<Vec<u8>>>,
+    empty_buffers: Sender<Vec<u8>>,
     chunk: Vec<u8>,
     offset: usize,
     position: u64,
@@ -48,7 +48,8 @@ impl LayerStream {
         let counted = CountingReader { inner: input, bytes: Arc::clone(&compressed_bytes) };
         let (_, decompressed) =
             compression::decompress(counted).map_err(|e| read_error(&config.name, e))?;
-        // Each thread holds one buffer, so the channel always has space when the producer sends a filled one.
+        // The channel has capacity for every buffer of the pool, so the producer never blocks when it sends a filled
+        // one.
         let (filled_tx, filled) = sync_channel(BUFFER_COUNT);
         let (emptied, buffers) = channel();
         for _ in 0..BUFFER_COUNT {
@@ -67,7 +68,14 @@ impl LayerStream {
             .stack_size(512 << 10)
             .spawn(move || producer.run(&filled_tx, &buffers))
             .map_err(|e| ImageError::io("starting a thread for", "an archive", e))?;
-        Ok(Self { filled, emptied, chunk: Vec::new(), offset: 0, position: 0, worker })
+        Ok(Self {
+            full_buffers: filled,
+            empty_buffers: emptied,
+            chunk: Vec::new(),
+            offset: 0,
+            position: 0,
+            worker,
+        })
     }
 
     /// Reads the rest of the stream and returns the digest of the whole archive.
@@ -75,7 +83,7 @@ impl LayerStream {
         while !self.fill_buf()?.is_empty() {
             self.consume(self.chunk.len() - self.offset);
         }
-        drop((self.filled, self.emptied));
+        drop((self.full_buffers, self.empty_buffers));
         let hasher = self.worker.join();
         Ok(hasher.map_err(|_| ImageError::Interrupted { action: "reading an archive" })?.finalize())
     }
@@ -85,10 +93,10 @@ impl TarSource for LayerStream {
     fn fill_buf(&mut self) -> Result<&[u8]> {
         if self.offset == self.chunk.len() {
             // The send fails only if the thread has exited, and then the buffer is not needed.
-            let _ = self.emptied.send(std::mem::take(&mut self.chunk));
+            let _ = self.empty_buffers.send(std::mem::take(&mut self.chunk));
             self.offset = 0;
             // A closed channel marks the end of the stream.
-            if let Ok(chunk) = self.filled.recv() {
+            if let Ok(chunk) = self.full_buffers.recv() {
                 self.chunk = chunk?;
             }
         }
@@ -157,9 +165,9 @@ impl ChunkProducer {
         }
         let compressed = self.compressed_bytes.load(Ordering::Relaxed);
         if self.nonzero_bytes > limits.ratio_exempt_bytes
-            && self.nonzero_bytes / limits.compression_ratio.max(1) > compressed
+            && self.nonzero_bytes / limits.max_compression_ratio.max(1) > compressed
         {
-            return too_large(limits.compression_ratio, "times its packed size");
+            return too_large(limits.max_compression_ratio, "times its packed size");
         }
         Ok(buffer)
     }

@@ -1,7 +1,7 @@
 //! A tar reader for the ustar, GNU and PAX formats and their predecessors.
 //!
 //! An entry's metadata may span several blocks: long names, PAX records (which may contain newlines and NUL bytes) and
-//! sparse maps. The reader merges them into one value, regardless of the data that precedes them.
+//! sparse maps. The reader merges them into one `EntryMetadata`.
 
 use tar::{EntryType, GnuExtSparseHeader, Header};
 
@@ -38,7 +38,7 @@ pub(crate) struct TarReader<S> {
     source: S,
     max_header_bytes: u64,
     /// Number of unread data bytes in the current entry.
-    remaining: u64,
+    remaining_data_bytes: u64,
     /// Number of padding bytes in the last block of the entry's data.
     padding: u64,
     /// Length of the chunk that was returned last. It is consumed from the source on the next call.
@@ -50,7 +50,14 @@ pub(crate) struct TarReader<S> {
 impl<S: TarSource> TarReader<S> {
     pub(crate) fn new(source: S, max_header_bytes: u64) -> Self {
         let last_entry_name = "(start)".to_owned();
-        Self { source, max_header_bytes, remaining: 0, padding: 0, unconsumed: 0, last_entry_name }
+        Self {
+            source,
+            max_header_bytes,
+            remaining_data_bytes: 0,
+            padding: 0,
+            unconsumed: 0,
+            last_entry_name,
+        }
     }
 
     pub(crate) fn into_source(mut self) -> S {
@@ -104,7 +111,7 @@ impl<S: TarSource> TarReader<S> {
     ) -> Result<EntryMetadata> {
         let mut meta = EntryMetadata::parse(header, extended)?;
         self.last_entry_name.clone_from(&meta.name);
-        let size = extended.number("size").unwrap_or(size);
+        let size = extended.numeric_value("size").unwrap_or(size);
         let has_data = !matches!(
             meta.kind,
             EntryType::Link
@@ -115,7 +122,7 @@ impl<S: TarSource> TarReader<S> {
                 | EntryType::Fifo
         );
         self.start_data(if has_data { size } else { 0 });
-        meta.size = self.remaining;
+        meta.size = self.remaining_data_bytes;
         if meta.kind == EntryType::GNUSparse {
             let extents = self.read_gnu_sparse_map(header)?;
             let real_size = header.as_gnu().and_then(|gnu| parse_unsigned(&gnu.realsize));
@@ -129,7 +136,7 @@ impl<S: TarSource> TarReader<S> {
             meta.set_sparse(Some(sparse_info.size), extents)
                 .map_err(|reason| self.entry_error(reason))?;
         }
-        if meta.stored_bytes() != self.remaining {
+        if meta.stored_bytes() != self.remaining_data_bytes {
             return Err(self.entry_error("the map of its holes does not fit its data"));
         }
         Ok(meta)
@@ -139,7 +146,7 @@ impl<S: TarSource> TarReader<S> {
     /// of the data.
     pub(crate) fn read_data(&mut self, max_len: u64) -> Result<&[u8]> {
         self.source.consume(std::mem::take(&mut self.unconsumed));
-        if self.remaining == 0 {
+        if self.remaining_data_bytes == 0 {
             return Ok(&[]);
         }
         let available = self.source.fill_buf()?.len();
@@ -149,15 +156,15 @@ impl<S: TarSource> TarReader<S> {
                 "the archive ends inside this file",
             ));
         }
-        let n = usize::try_from(self.remaining.min(max_len))
+        let n = usize::try_from(self.remaining_data_bytes.min(max_len))
             .map_or(available, |limit| limit.min(available));
         self.unconsumed = n;
-        self.remaining -= n as u64;
+        self.remaining_data_bytes -= n as u64;
         Ok(&self.source.fill_buf()?[..n])
     }
 
     fn start_data(&mut self, size: u64) {
-        self.remaining = size;
+        self.remaining_data_bytes = size;
         self.padding = size.next_multiple_of(BLOCK_BYTES as u64) - size;
     }
 
@@ -168,8 +175,8 @@ impl<S: TarSource> TarReader<S> {
 
     fn skip_data(&mut self) -> Result<()> {
         self.source.consume(std::mem::take(&mut self.unconsumed));
-        let end = self.source.position() + self.remaining;
-        self.source.skip(std::mem::take(&mut self.remaining))?;
+        let end = self.source.position() + self.remaining_data_bytes;
+        self.source.skip(std::mem::take(&mut self.remaining_data_bytes))?;
         if self.source.position() != end {
             return Err(ImageError::malformed(
                 &self.last_entry_name,
@@ -206,7 +213,7 @@ impl<S: TarSource> TarReader<S> {
             return Ok(Some(header.clone()));
         }
         Err(if is_first {
-            ImageError::malformed("(start)", compression::describe_non_tar(&block))
+            ImageError::malformed("(start)", compression::non_tar_error_message(&block))
         } else {
             self.header_error("what follows is no header of a tar archive")
         })
@@ -230,7 +237,7 @@ impl<S: TarSource> TarReader<S> {
             0 => Ok(None),
             BLOCK_BYTES => Ok(Some(block)),
             _ if self.source.position() < BLOCK_BYTES as u64 => {
-                Err(ImageError::malformed("(start)", compression::describe_non_tar(&block)))
+                Err(ImageError::malformed("(start)", compression::non_tar_error_message(&block)))
             }
             _ => Err(self.header_error("the archive is cut off there")),
         }
@@ -267,6 +274,7 @@ impl<S: TarSource> TarReader<S> {
         };
         let mut is_valid = read(&mut extents, &gnu.sparse).is_some();
         while more && is_valid {
+            // Each extent takes 24 bytes in the sparse map.
             if extents.len() as u64 * 24 > self.max_header_bytes {
                 return Err(self.entry_error("it has too many holes"));
             }
@@ -287,14 +295,14 @@ impl<S: TarSource> TarReader<S> {
     fn read_inline_sparse_map(&mut self) -> Result<Vec<DataExtent>> {
         let (mut parser, mut read) = (sparse::InlineMapParser::default(), 0);
         loop {
-            if read > self.max_header_bytes || self.remaining < BLOCK_BYTES as u64 {
+            if read > self.max_header_bytes || self.remaining_data_bytes < BLOCK_BYTES as u64 {
                 return Err(self.entry_error("the map of its holes is malformed"));
             }
             let Some(block) = self.read_block()? else {
                 return Err(self.entry_error("the archive is cut off there"));
             };
             read += BLOCK_BYTES as u64;
-            self.remaining -= BLOCK_BYTES as u64;
+            self.remaining_data_bytes -= BLOCK_BYTES as u64;
             match parser.push_block(&block) {
                 Ok(Some(extents)) => return Ok(extents),
                 Ok(None) => {}

@@ -96,7 +96,7 @@ impl ConfinedTree {
     ) -> Result<EntryLocation<'a>> {
         let missing = || ImageError::malformed(entry, "it links to what is not in its layer");
         let (name, parents) = components.split_last().ok_or_else(missing)?;
-        let parent = self.resolve(&join(parents)).map_err(|_| missing())?;
+        let parent = self.open_dir_in_root(&join(parents)).map_err(|_| missing())?;
         Ok(EntryLocation { parent: Rc::new(parent), name: OsStr::from_bytes(name) })
     }
 
@@ -110,7 +110,7 @@ impl ConfinedTree {
         {
             return Ok(Rc::clone(fd));
         }
-        let fd = match self.resolve(&path) {
+        let fd = match self.open_dir_in_root(&path) {
             Ok(fd) => Rc::new(fd),
             Err(Errno::ENOENT | Errno::ENOTDIR) => self.create_parents(components, entry)?,
             Err(e) => return Err(self.resolve_error(entry, e)),
@@ -128,7 +128,7 @@ impl ConfinedTree {
         let mut depth = 0;
         while depth < components.len() {
             let path = join(&components[..=depth]);
-            match self.resolve(&path) {
+            match self.open_dir_in_root(&path) {
                 Ok(fd) => current = Rc::new(fd),
                 Err(Errno::ENOENT | Errno::ENOTDIR) => {
                     let location = EntryLocation {
@@ -148,7 +148,7 @@ impl ConfinedTree {
                     self.implicit_stats.count += 1;
                     self.implicit_stats.path_bytes += path.as_os_str().len() as u64;
                     self.implicit_dirs.insert(path.clone());
-                    let created = self.resolve(&path);
+                    let created = self.open_dir_in_root(&path);
                     current = Rc::new(created.map_err(|e| self.resolve_error(entry, e))?);
                 }
                 Err(e) => return Err(self.resolve_error(entry, e)),
@@ -225,7 +225,7 @@ impl ConfinedTree {
 
     /// Opens a directory if it exists, without following a symlink in the last component.
     pub(crate) fn open_existing_dir(&self, path: &Path) -> Option<File> {
-        let parent = self.resolve(path.parent()?).ok()?;
+        let parent = self.open_dir_in_root(path.parent()?).ok()?;
         EntryLocation { parent: Rc::new(parent), name: path.file_name()? }.open_dir().ok()
     }
 
@@ -246,7 +246,7 @@ impl ConfinedTree {
         }
     }
 
-    fn resolve(&self, path: &Path) -> nix::Result<OwnedFd> {
+    fn open_dir_in_root(&self, path: &Path) -> nix::Result<OwnedFd> {
         let how = OpenHow::new()
             .flags(OFlag::O_DIRECTORY | OFlag::O_RDONLY | OFlag::O_CLOEXEC)
             .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
@@ -309,7 +309,8 @@ impl EntryLocation<'_> {
         if opaque { set_opaque(&dir) } else { Ok(()) }
     }
 
-    /// Returns a `/proc/self/fd` path for functions that take no descriptor. The parent in this path cannot be swapped.
+    /// Returns the entry's path below `/proc/self/fd`, for functions that take no descriptor. The path goes through the
+    /// open descriptor, so replacing the parent with a symlink cannot redirect it.
     fn proc_path(&self) -> PathBuf {
         let fd = self.parent.as_fd().as_raw_fd();
         Path::new("/proc/self/fd").join(fd.to_string()).join(self.name)

@@ -60,14 +60,14 @@ fn docker_blob_entry(image: &TestImage, tags: &Value) -> Value {
 }
 
 /// Returns the annotations with which containerd and Docker name an entry of `index.json`.
-fn full_name(name: &str) -> Value {
+fn full_name_annotations(name: &str) -> Value {
     let tag = name.rsplit_once(':').unwrap().1;
     json!({"annotations": {
         "io.containerd.image.name": name, "org.opencontainers.image.ref.name": tag,
     }})
 }
 
-fn for_platform(platform: &Platform) -> Value {
+fn platform_field(platform: &Platform) -> Value {
     json!({"platform": {"os": platform.os, "architecture": platform.architecture}})
 }
 
@@ -98,7 +98,10 @@ fn docker_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
     let bare = json_file(&bare);
     let v25 = TarBuilder::new()
         .blobs(image.blobs().chain([&bare]))
-        .file("index.json", &index_json(&[descriptor(&bare, full_name("docker.io/library/app:1"))]))
+        .file(
+            "index.json",
+            &index_json(&[descriptor(&bare, full_name_annotations("docker.io/library/app:1"))]),
+        )
         .json("manifest.json", &json!([docker_blob_entry(&image, &json!(["app:1"]))]))
         .json("oci-layout", &layout);
     let v25_by_id = TarBuilder::new()
@@ -108,7 +111,7 @@ fn docker_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
         .json("oci-layout", &layout);
 
     let names = ["docker.io/library/app:1", "registry.example:5000/team/app:2"];
-    let entries = names.map(|name| descriptor(&image.manifest, full_name(name)));
+    let entries = names.map(|name| descriptor(&image.manifest, full_name_annotations(name)));
     let tags = json!(["app:1", "registry.example:5000/team/app:2"]);
     let current = TarBuilder::new()
         .blobs(content())
@@ -144,8 +147,8 @@ fn multi_platform_image(marker: &str) -> (TestImage, TestImage, Vec<u8>, Vec<u8>
         "annotations": {"vnd.docker.reference.type": "attestation-manifest"},
     });
     let index = index_json(&[
-        descriptor(&foreign.manifest, for_platform(&other_platform())),
-        descriptor(&native.manifest, for_platform(&Platform::host())),
+        descriptor(&foreign.manifest, platform_field(&other_platform())),
+        descriptor(&native.manifest, platform_field(&Platform::host())),
         descriptor(&attestation, attestation_fields),
     ]);
     (native, foreign, attestation, index)
@@ -155,7 +158,7 @@ fn multi_platform_image(marker: &str) -> (TestImage, TestImage, Vec<u8>, Vec<u8>
 fn containerd_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
     let (native, foreign, attestation, index) = multi_platform_image("containerd");
     let layout = json!({"imageLayoutVersion": "1.0.0"});
-    let named = full_name("docker.io/library/app:1");
+    let named = full_name_annotations("docker.io/library/app:1");
     let image = || native.blobs().chain([&native.manifest, &index, &attestation]);
     let native_only = TarBuilder::new()
         .blobs(image().chain([&foreign.manifest]))
@@ -251,8 +254,8 @@ fn rules_oci_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
 
     let (native, foreign, _, _) = multi_platform_image("bazel");
     let index = index_json(&[
-        descriptor(&native.manifest, for_platform(&Platform::host())),
-        descriptor(&foreign.manifest, for_platform(&other_platform())),
+        descriptor(&native.manifest, platform_field(&Platform::host())),
+        descriptor(&foreign.manifest, platform_field(&other_platform())),
     ]);
     let entries = ["app:1", "app:2"].map(|name| descriptor(&index, ref_name_annotation(name)));
     let oci = TarBuilder::new()
@@ -301,7 +304,7 @@ async fn every_tool_archive_imports_with_expected_names() {
             });
             assert_eq!(imported[0].names, expected.collect::<Vec<_>>(), "{tool}");
             for name in &imported[0].names {
-                let image = fixture.store.resolve_local(name).await.unwrap().expect(tool);
+                let image = fixture.store.find_local(name).await.unwrap().expect(tool);
                 assert_eq!(image.config.architecture, Platform::host().architecture, "{tool}");
                 let files = [image.layers[0].join("lower"), image.layers[1].join("upper")];
                 let contents = files.map(|file| fs::read_to_string(file).expect(tool));
@@ -320,7 +323,8 @@ async fn multi_image_archive_imports_untagged_images() {
     let entries =
         json!([docker_blob_entry(&one, &json!(["app:1"])), docker_blob_entry(&two, &Value::Null)]);
     let both = || TarBuilder::new().blobs(one.blobs().chain(two.blobs()).chain([&one.manifest]));
-    let index = index_json(&[descriptor(&one.manifest, full_name("docker.io/library/app:1"))]);
+    let index =
+        index_json(&[descriptor(&one.manifest, full_name_annotations("docker.io/library/app:1"))]);
     for archive in [both().file("index.json", &index), both()] {
         let imported =
             TestStore::new().import(archive.json("manifest.json", &entries).bytes()).await;
@@ -378,7 +382,7 @@ async fn sha512_content_is_imported_and_verified() {
     fixture.import(tar.file("index.json", &index).bytes()).await.unwrap();
     // Garbage collection must keep the referenced SHA-512 content.
     fixture.store.prune(KeepSet::default(), Duration::MAX).await.unwrap();
-    let found = fixture.store.resolve_local(&reference("app:1")).await.unwrap().unwrap();
+    let found = fixture.store.find_local(&reference("app:1")).await.unwrap().unwrap();
     assert_eq!(fs::read(found.layers[0].join("lower")).unwrap(), b"1");
 
     let mut damaged = image.config.clone();

@@ -3,8 +3,8 @@
 use cluster_image::{ImageError, ImageLimits, Platform};
 
 use crate::fixture::{
-    TarBuilder, TestImage, TestStore, docker_archive, gzip, index, oci_archive, other_platform,
-    reference, zstd,
+    TarBuilder, TestImage, TestStore, docker_archive, gzip, image_index, oci_archive,
+    other_platform, reference, zstd,
 };
 
 fn sample() -> TestImage {
@@ -23,7 +23,7 @@ async fn oci_and_docker_archives_import_the_same_image() {
         let imported = fixture.import(archive).await.unwrap();
         assert_eq!(imported.len(), 1);
         assert_eq!(imported[0].names, [reference("web:1")]);
-        let found = fixture.store.resolve_local(&reference("docker.io/library/web:1")).await;
+        let found = fixture.store.find_local(&reference("docker.io/library/web:1")).await;
         let found = found.unwrap().unwrap();
         assert_eq!(found.manifest_digest, imported[0].digest);
         assert_eq!(found.layers.len(), 3);
@@ -50,7 +50,7 @@ async fn all_images_and_tags_are_imported() {
     let imported = fixture.import(oci_archive(&[("latest", &a)])).await.unwrap();
     let name = &imported[0].names[0];
     assert_eq!(name.digest(), Some(&a.digest()));
-    assert!(fixture.store.resolve_local(name).await.unwrap().is_some());
+    assert!(fixture.store.find_local(name).await.unwrap().is_some());
 }
 
 #[tokio::test]
@@ -84,7 +84,8 @@ async fn malformed_archives_leave_the_store_untouched() {
     let truncated = good[..good.len() / 2].to_vec();
     let compressed = gzip(&good);
     let truncated_gzip = compressed[..compressed.len() / 2].to_vec();
-    let no_layers = TarBuilder::new().file("index.json", &index(&[("web:1", &image)])).bytes();
+    let no_layers =
+        TarBuilder::new().file("index.json", &image_index(&[("web:1", &image)])).bytes();
     for (archive, case) in [
         (b"nonsense".repeat(200), "no archive"),
         (Vec::new(), "empty"),
@@ -160,11 +161,11 @@ async fn one_bad_image_fails_the_whole_import() {
 async fn archive_limits_are_enforced() {
     let archive = oci_archive(&[("web:1", &sample())]);
     for limits in [
-        ImageLimits { archive_entries: 3, ..ImageLimits::default() },
-        ImageLimits { archive_bytes: 2048, ..ImageLimits::default() },
-        ImageLimits { layers: 2, ..ImageLimits::default() },
-        ImageLimits { document_bytes: 16, ..ImageLimits::default() },
-        ImageLimits { path_bytes: 99, ..ImageLimits::default() },
+        ImageLimits { max_archive_entries: 3, ..ImageLimits::default() },
+        ImageLimits { max_archive_bytes: 2048, ..ImageLimits::default() },
+        ImageLimits { max_layers: 2, ..ImageLimits::default() },
+        ImageLimits { max_document_bytes: 16, ..ImageLimits::default() },
+        ImageLimits { max_path_bytes: 99, ..ImageLimits::default() },
     ] {
         let fixture = TestStore::with_limits(limits);
         let error = fixture.import(archive.clone()).await.unwrap_err();

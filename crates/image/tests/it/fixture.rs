@@ -17,23 +17,30 @@ impl TarBuilder {
     }
 
     pub fn dir(self, path: &str, mode: u32) -> Self {
-        self.raw(EntryType::Directory, path, "", mode, b"")
+        self.raw_entry(EntryType::Directory, path, "", mode, b"")
     }
 
     pub fn file(self, path: &str, content: &[u8]) -> Self {
-        self.raw(EntryType::Regular, path, "", 0o644, content)
+        self.raw_entry(EntryType::Regular, path, "", 0o644, content)
     }
 
     pub fn symlink(self, path: &str, target: &str) -> Self {
-        self.raw(EntryType::Symlink, path, target, 0o777, b"")
+        self.raw_entry(EntryType::Symlink, path, target, 0o777, b"")
     }
 
     pub fn hard_link(self, path: &str, target: &str) -> Self {
-        self.raw(EntryType::Link, path, target, 0o644, b"")
+        self.raw_entry(EntryType::Link, path, target, 0o644, b"")
     }
 
     /// Appends an entry with owner 1000:1001, bypassing the path validation of the `tar` crate.
-    pub fn raw(mut self, kind: EntryType, path: &str, link: &str, mode: u32, data: &[u8]) -> Self {
+    pub fn raw_entry(
+        mut self,
+        kind: EntryType,
+        path: &str,
+        link: &str,
+        mode: u32,
+        data: &[u8],
+    ) -> Self {
         let mut header = Header::new_gnu();
         header.set_entry_type(kind);
         header.set_mode(mode);
@@ -194,7 +201,7 @@ impl TestImage {
     }
 }
 
-pub fn index(images: &[(&str, &TestImage)]) -> Vec<u8> {
+pub fn image_index(images: &[(&str, &TestImage)]) -> Vec<u8> {
     let manifests: Vec<_> = images.iter().map(|(name, i)| i.index_entry(name)).collect();
     serde_json::to_vec(&json!({"schemaVersion": 2, "manifests": manifests})).unwrap()
 }
@@ -205,7 +212,7 @@ pub fn blob_name(bytes: &[u8]) -> String {
 
 pub fn oci_archive(images: &[(&str, &TestImage)]) -> Vec<u8> {
     let mut tar = TarBuilder::new().file("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#);
-    tar = tar.file("index.json", &index(images));
+    tar = tar.file("index.json", &image_index(images));
     for (_, image) in images {
         for blob in image.blobs().chain([&image.manifest]) {
             tar = tar.file(&blob_name(blob), blob);
@@ -247,7 +254,7 @@ impl TestStore {
 
     pub fn with_limits(limits: ImageLimits) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let store = ImageStore::open_with(dir.path(), limits).unwrap();
+        let store = ImageStore::open_with_limits(dir.path(), limits).unwrap();
         Self { store, dir }
     }
 

@@ -53,7 +53,7 @@ async fn unpack_and_list(layer: &[u8], compress: fn(&[u8]) -> Vec<u8>) -> Vec<St
     let image = TestImage::build(vec![layer.to_vec()], compress, &Platform::host());
     let fixture = TestStore::new();
     fixture.import(oci_archive(&[("t:1", &image)])).await.unwrap();
-    let found = fixture.store.resolve_local(&reference("t:1")).await.unwrap().unwrap();
+    let found = fixture.store.find_local(&reference("t:1")).await.unwrap().unwrap();
     list_tree(&found.layers[0])
 }
 
@@ -264,7 +264,7 @@ async fn sparse_files_unpack_correctly_in_every_format() {
         let image = TestImage::new(vec![layer]);
         let fixture = TestStore::new();
         fixture.import(oci_archive(&[("t:1", &image)])).await.expect(format);
-        let found = fixture.store.resolve_local(&reference("t:1")).await.unwrap().unwrap();
+        let found = fixture.store.find_local(&reference("t:1")).await.unwrap().unwrap();
         assert!(fs::read(found.layers[0].join("db")).unwrap() == content, "{format}");
         let file = fs::File::open(found.layers[0].join("db")).unwrap();
         let mut byte = [0];

@@ -10,8 +10,8 @@ use cluster_registries::{ImageCatalog, MockRegistry, StubResponse};
 use tokio::sync::watch;
 
 use crate::fixture::{
-    TarBuilder, TestImage, TestStore, docker_archive, gzip, index, oci_archive, other_platform,
-    reference,
+    TarBuilder, TestImage, TestStore, docker_archive, gzip, image_index, oci_archive,
+    other_platform, reference,
 };
 
 /// Upper bound that only stops a hung test.
@@ -34,7 +34,7 @@ fn short_timeouts() -> RegistryOptions {
 
 async fn pull(fixture: &TestStore, name: &ImageReference) -> Result<Image, ImageError> {
     let policy = PullPolicy::Missing;
-    fixture.store.ensure(name, policy, &short_timeouts(), None, None).await
+    fixture.store.ensure_image(name, policy, &short_timeouts(), None, None).await
 }
 
 /// Pulls with timeouts that never fire, so that the result does not depend on them.
@@ -45,7 +45,7 @@ async fn pull_without_timeouts(
     let hour = Duration::from_secs(3600);
     let options =
         RegistryOptions { connect_timeout: hour, read_timeout: hour, ..RegistryOptions::default() };
-    let pulling = fixture.store.ensure(name, PullPolicy::Missing, &options, None, None);
+    let pulling = fixture.store.ensure_image(name, PullPolicy::Missing, &options, None, None);
     tokio::time::timeout(HANG_TIMEOUT, pulling).await.expect("the pull hangs")
 }
 
@@ -55,7 +55,7 @@ fn empty_registry() -> MockRegistry {
 }
 
 /// Serves an image as `web:1`.
-fn serve(registry: &MockRegistry, image: &TestImage) {
+fn serve_as_web(registry: &MockRegistry, image: &TestImage) {
     registry.add_image("web:1", &image.manifest, image.blobs().map(Vec::as_slice));
 }
 
@@ -70,12 +70,12 @@ fn web_reference(registry: &MockRegistry) -> ImageReference {
 #[tokio::test]
 async fn successful_pull_returns_image_and_reports_progress() {
     let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
-    serve(&registry, &image);
+    serve_as_web(&registry, &image);
     let (progress_tx, progress_rx) = watch::channel(PullProgress::default());
     let name = web_reference(&registry);
     let options = short_timeouts();
     let pulled =
-        fixture.store.ensure(&name, PullPolicy::Missing, &options, None, Some(progress_tx));
+        fixture.store.ensure_image(&name, PullPolicy::Missing, &options, None, Some(progress_tx));
     let pulled = pulled.await.unwrap();
     assert_eq!(pulled.manifest_digest, image.digest());
     assert_eq!(pulled.layers.len(), 2);
@@ -87,21 +87,21 @@ async fn successful_pull_returns_image_and_reports_progress() {
     drop(registry);
     assert!(pull(&fixture, &name).await.is_ok());
     let pinned = reference(&format!("r.example/web@{}", image.digest()));
-    assert!(fixture.store.resolve_local(&pinned).await.unwrap().is_some());
+    assert!(fixture.store.find_local(&pinned).await.unwrap().is_some());
 }
 
 #[tokio::test]
 async fn tag_resolves_to_manifest_or_index_digest() {
     let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
-    serve(&registry, &image);
+    serve_as_web(&registry, &image);
     let (name, options) = (web_reference(&registry), short_timeouts());
     let resolve = |name: ImageReference| {
         let (store, options) = (fixture.store.clone(), options.clone());
-        async move { store.resolve(&name, &options, None).await.unwrap() }
+        async move { store.resolve_digest(&name, &options, None).await.unwrap() }
     };
     assert_eq!(resolve(name.clone()).await, image.digest());
     // A multi-platform image resolves to its index digest, so that nodes of other platforms can pull by it too.
-    let index = index(&[("x", &image)]);
+    let index = image_index(&[("x", &image)]);
     let digest = cluster_image::Digest::sha256(&index);
     registry.stub_response("/v2/web/manifests/1", StubResponse::Body(index.clone()));
     registry.stub_response(&format!("/v2/web/manifests/{digest}"), StubResponse::Body(index));
@@ -119,7 +119,7 @@ async fn loaded_image_resolves_without_a_registry() {
     let (fixture, image) = (TestStore::new(), sample());
     let name = reference("registry.invalid/web:1");
     fixture.import(oci_archive(&[("registry.invalid/web:1", &image)])).await.unwrap();
-    let digest = fixture.store.resolve(&name, &short_timeouts(), None).await.unwrap();
+    let digest = fixture.store.resolve_digest(&name, &short_timeouts(), None).await.unwrap();
     assert_eq!(digest, image.digest());
     assert!(pull(&fixture, &name.pinned(digest)).await.is_ok());
 }
@@ -128,7 +128,7 @@ async fn loaded_image_resolves_without_a_registry() {
 #[tokio::test]
 async fn localhost_alias_does_not_replace_pulled_image() {
     let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
-    serve(&registry, &image);
+    serve_as_web(&registry, &image);
     let pulled = pull(&fixture, &web_reference(&registry)).await.unwrap();
     fixture.store.tag(&web_reference(&registry), &reference("web:1")).await.unwrap();
     let built = TestImage::build(
@@ -147,7 +147,7 @@ async fn localhost_alias_does_not_replace_pulled_image() {
 #[tokio::test]
 async fn concurrent_callers_share_one_pull_and_result() {
     let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
-    serve(&registry, &image);
+    serve_as_web(&registry, &image);
     let name = web_reference(&registry);
     let results =
         futures::future::join_all((0..8).map(|_| pull_without_timeouts(&fixture, &name))).await;
@@ -185,14 +185,14 @@ async fn blob_with_wrong_content_is_rejected() {
     let longer = [&image.layers[0][..], b"more"].concat();
     let shorter = image.layers[0][..100].to_vec();
     for bad_blob in [forged, longer, shorter] {
-        serve(&registry, &image);
+        serve_as_web(&registry, &image);
         registry.stub_response(&blob_path(&image.layers[0]), StubResponse::Body(bad_blob));
         let error = pull(&fixture, &web_reference(&registry)).await.unwrap_err();
         assert!(matches!(error, ImageError::DigestMismatch { .. }), "{error}");
         assert!(error.is_permanent());
     }
     // The pull succeeds once the registry serves the correct blob.
-    serve(&registry, &image);
+    serve_as_web(&registry, &image);
     assert!(pull(&fixture, &web_reference(&registry)).await.is_ok());
 }
 
@@ -200,7 +200,7 @@ async fn blob_with_wrong_content_is_rejected() {
 async fn pinned_manifest_with_wrong_digest_is_rejected() {
     let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
     let other = TestImage::new(vec![TarBuilder::new().file("x", b"").bytes()]);
-    serve(&registry, &image);
+    serve_as_web(&registry, &image);
     let path = format!("/v2/web/manifests/{}", image.digest());
     registry.stub_response(&path, StubResponse::Body(other.manifest.clone()));
     let pinned = reference(&format!("{}/web@{}", registry.address, image.digest()));
@@ -221,7 +221,7 @@ async fn interrupted_download_resumes_with_range_request() {
 #[tokio::test]
 async fn corrupt_partial_download_is_discarded() {
     let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
-    serve(&registry, &image);
+    serve_as_web(&registry, &image);
     let digest = cluster_image::Digest::sha256(&image.layers[0]);
     let partial = fixture.dir.path().join("partial").join(digest.hex());
     let length = image.layers[0].len();
@@ -238,14 +238,14 @@ async fn corrupt_partial_download_is_discarded() {
 async fn pull_selects_the_host_platform_from_index() {
     let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
     let foreign = TestImage::build(vec![Vec::new()], <[u8]>::to_vec, &other_platform());
-    serve(&registry, &image);
-    let both = index(&[("x", &foreign), ("x", &image)]);
+    serve_as_web(&registry, &image);
+    let both = image_index(&[("x", &foreign), ("x", &image)]);
     registry.stub_response("/v2/web/manifests/1", StubResponse::Body(both));
     let pulled = pull(&fixture, &web_reference(&registry)).await.unwrap();
     assert_eq!(pulled.manifest_digest, image.digest());
 
     let fixture = TestStore::new();
-    let foreign_only = index(&[("x", &foreign)]);
+    let foreign_only = image_index(&[("x", &foreign)]);
     registry.stub_response("/v2/web/manifests/1", StubResponse::Body(foreign_only));
     for _ in 0..2 {
         let error = pull(&fixture, &web_reference(&registry)).await.unwrap_err();
@@ -253,7 +253,7 @@ async fn pull_selects_the_host_platform_from_index() {
         assert!(matches!(error, ImageError::WrongPlatform { .. }), "{text}");
         assert!(text.contains("s390x") && text.contains(&Platform::host().architecture), "{text}");
         // The second iteration has no index, so the configuration reveals the platform.
-        serve(&registry, &foreign);
+        serve_as_web(&registry, &foreign);
     }
 }
 
@@ -306,20 +306,20 @@ async fn unreachable_registry_fails_fast_with_a_hint() {
 #[tokio::test]
 async fn pull_is_cancelled_when_last_caller_leaves() {
     let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
-    serve(&registry, &image);
+    serve_as_web(&registry, &image);
     registry.stub_response(&blob_path(&image.layers[0]), StubResponse::Hang);
     let name = web_reference(&registry);
     let waiting = pull(&fixture, &name);
     assert!(tokio::time::timeout(Duration::from_millis(300), waiting).await.is_err());
     // A new caller does not join the cancelled pull.
-    serve(&registry, &image);
+    serve_as_web(&registry, &image);
     assert!(pull(&fixture, &name).await.is_ok());
 }
 
 #[tokio::test]
 async fn corrupt_image_is_pulled_again() {
     let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
-    serve(&registry, &image);
+    serve_as_web(&registry, &image);
     let name = web_reference(&registry);
     let layers = pull(&fixture, &name).await.unwrap().layers;
     for bytes in image.blobs().chain([&image.manifest]) {
@@ -331,5 +331,5 @@ async fn corrupt_image_is_pulled_again() {
     assert_eq!(fixture.store.list().await.unwrap().len(), 1);
     let repaired = pull(&fixture, &name).await.unwrap();
     assert!(repaired.layers[0].join("big").exists());
-    assert!(fixture.store.resolve_local(&name).await.unwrap().is_some());
+    assert!(fixture.store.find_local(&name).await.unwrap().is_some());
 }

@@ -128,7 +128,7 @@ async fn pull_honors_policy_and_pinned_digest() {
         let fixture = TestStore::new();
         let name = reference(&format!("{}/web:1", registry.address));
         let options = RegistryOptions::default();
-        let ensure = |policy| fixture.store.ensure(&name, policy, &options, None, None);
+        let ensure = |policy| fixture.store.ensure_image(&name, policy, &options, None, None);
         let pulled = ensure(PullPolicy::Missing).await.unwrap();
         assert_eq!(pulled.manifest_digest, image.digest());
         for (n, layer) in pulled.layers.iter().enumerate() {
@@ -143,10 +143,10 @@ async fn pull_honors_policy_and_pinned_digest() {
         assert_eq!(moved.manifest_digest, newer.digest());
         let pinned = reference(&format!("{}/web@{}", registry.address, image.digest()));
         let other = TestStore::new();
-        let pinned = other.store.ensure(&pinned, PullPolicy::Missing, &options, None, None);
+        let pinned = other.store.ensure_image(&pinned, PullPolicy::Missing, &options, None, None);
         assert_eq!(pinned.await.unwrap().manifest_digest, image.digest());
         let missing = reference(&format!("{}/web:none", registry.address));
-        let missing = other.store.ensure(&missing, PullPolicy::Missing, &options, None, None);
+        let missing = other.store.ensure_image(&missing, PullPolicy::Missing, &options, None, None);
         assert!(matches!(missing.await, Err(ImageError::NotInRegistry { .. })));
     }
 }
@@ -171,12 +171,12 @@ async fn private_registry_requires_valid_credentials() {
     let name = reference(&format!("{}/web:1", registry.address));
     let options = RegistryOptions::default();
     for auth in [None, Some(login("wrong"))] {
-        let refused = fixture.store.ensure(&name, PullPolicy::Missing, &options, auth, None);
+        let refused = fixture.store.ensure_image(&name, PullPolicy::Missing, &options, auth, None);
         let error = refused.await.unwrap_err();
         assert!(matches!(error, ImageError::Unauthorized { .. }), "{error}");
         assert!(!format!("{error:?}").contains("wrong"), "{error:?}");
     }
-    let pulled = fixture.store.ensure(
+    let pulled = fixture.store.ensure_image(
         &name,
         PullPolicy::Missing,
         &options,
@@ -197,6 +197,6 @@ async fn loopback_registry_may_use_self_signed_certificate() {
     let fixture = TestStore::new();
     let name = reference(&format!("{}/web:1", registry.address));
     let options = RegistryOptions::default();
-    let pulled = fixture.store.ensure(&name, PullPolicy::Missing, &options, None, None).await;
+    let pulled = fixture.store.ensure_image(&name, PullPolicy::Missing, &options, None, None).await;
     assert_eq!(pulled.unwrap().manifest_digest, image.digest());
 }

@@ -41,7 +41,7 @@ async fn pull(
     options: &RegistryOptions,
     auth: Option<RegistryCredentials>,
 ) -> Result<Image, ImageError> {
-    fixture.store.ensure(name, PullPolicy::Missing, options, auth, None).await
+    fixture.store.ensure_image(name, PullPolicy::Missing, options, auth, None).await
 }
 
 fn outcome(pulled: &Result<Image, ImageError>) -> PullOutcome {
@@ -49,7 +49,7 @@ fn outcome(pulled: &Result<Image, ImageError>) -> PullOutcome {
         Ok(_) => PullOutcome::Pulled,
         Err(ImageError::Unauthorized { .. }) => PullOutcome::Unauthorized,
         Err(ImageError::NotInRegistry { .. }) => PullOutcome::NotFound,
-        Err(ImageError::RegistryBusy { .. }) => PullOutcome::RateLimited,
+        Err(ImageError::RegistryThrottled { .. }) => PullOutcome::RateLimited,
         Err(_) => PullOutcome::Failed,
     }
 }
@@ -135,7 +135,7 @@ async fn check_mirror(registry: &MockRegistry, case: PullCase) -> Result<(), Str
     let name = reference(&format!("docker.io/{path}"));
     let secret = RegistryCredentials::RegistryToken("secret".to_owned());
     let fixture = TestStore::new();
-    let digest = fixture.store.resolve(&name, &options, Some(secret.clone())).await;
+    let digest = fixture.store.resolve_digest(&name, &options, Some(secret.clone())).await;
     let pulled = pull(&fixture, &name, &options, Some(secret)).await;
     digest.and(pulled).map_err(|error| error_chain(&error))?;
     let expected_source = if case.outcome == PullOutcome::Pulled { registry } else { &fallback };
@@ -157,8 +157,8 @@ async fn rate_limited_registry_receives_no_further_requests() {
     let (registry, fixture) = (MockRegistry::start("quirk-busy-long"), TestStore::new());
     let name = reference(&format!("{}/library/app:1", registry.address));
     for _ in 0..3 {
-        let resolved = fixture.store.resolve(&name, &options(), None).await;
-        assert!(matches!(resolved, Err(ImageError::RegistryBusy { .. })), "{resolved:?}");
+        let resolved = fixture.store.resolve_digest(&name, &options(), None).await;
+        assert!(matches!(resolved, Err(ImageError::RegistryThrottled { .. })), "{resolved:?}");
         let pulled = pull(&fixture, &name, &options(), None).await;
         assert_eq!(outcome(&pulled), PullOutcome::RateLimited);
     }

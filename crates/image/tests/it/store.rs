@@ -26,11 +26,11 @@ async fn images_survive_a_restart() {
     fs::write(dir.path().join("tmp/stray"), b"x").unwrap();
     let store = ImageStore::open(dir.path()).unwrap();
     assert_eq!(file_names(&dir.path().join("tmp")), Vec::<String>::new());
-    let image = store.resolve_local(&reference("web:1")).await.unwrap().unwrap();
+    let image = store.find_local(&reference("web:1")).await.unwrap().unwrap();
     assert!(image.layers.iter().all(|l| l.is_dir() && l.is_absolute()));
     let list = store.list().await.unwrap();
     assert_eq!(list.len(), 1);
-    assert_eq!((list[0].size, list[0].diff_ids.len()), (2, 2));
+    assert_eq!((list[0].unpacked_bytes, list[0].diff_ids.len()), (2, 2));
 }
 
 /// Converts the store to the format of earlier versions, which also kept layer blobs and did not record where a
@@ -57,7 +57,7 @@ async fn legacy_store_works_and_its_blobs_are_pruned() {
     let stored = file_names(&fixture.dir.path().join("blobs/sha256"));
     assert_eq!(stored.len(), 2, "only the manifest and the configuration are stored as blobs");
     let fixture = convert_to_legacy_format(fixture, &image);
-    let resolve = || async { fixture.store.resolve_local(&reference("web:1")).await };
+    let resolve = || async { fixture.store.find_local(&reference("web:1")).await };
     let found = resolve().await.unwrap().unwrap();
     // A layer that exists only as a blob is unpacked on lookup.
     fs::remove_dir_all(found.layers[1].parent().unwrap()).unwrap();
@@ -77,7 +77,7 @@ async fn corruption_error_names_the_file() {
     let fixture = TestStore::new();
     fixture.import(oci_archive(&[("web:1", &image)])).await.unwrap();
     let fixture = convert_to_legacy_format(fixture, &image);
-    let resolve = || async { fixture.store.resolve_local(&reference("web:1")).await };
+    let resolve = || async { fixture.store.find_local(&reference("web:1")).await };
     let in_use = resolve().await.unwrap().unwrap();
     let layer = in_use.layers[1].parent().unwrap().to_owned();
     fs::remove_dir_all(&layer).unwrap();
@@ -116,9 +116,9 @@ async fn never_policy_uses_only_local_images() {
     let fixture = TestStore::new();
     let options = RegistryOptions::default();
     let name = reference("web:1");
-    let ensure = || fixture.store.ensure(&name, PullPolicy::Never, &options, None, None);
+    let ensure = || fixture.store.ensure_image(&name, PullPolicy::Never, &options, None, None);
     let error = ensure().await.unwrap_err();
-    assert!(matches!(error, ImageError::NotFound { .. }));
+    assert!(matches!(error, ImageError::NotInStore { .. }));
     assert!(error.to_string().contains("`web:1`"), "{error}");
     fixture.import(oci_archive(&[("web:1", &sample(b"1"))])).await.unwrap();
     assert!(ensure().await.is_ok());
@@ -136,10 +136,10 @@ async fn gc_removes_only_unneeded_content() {
         fixture.import(oci_archive(&[(name, &sample(content))])).await.unwrap();
     }
     assert_eq!(gc(HashSet::new()).await, cluster_image::PruneStats::default());
-    let c = fixture.store.resolve_local(&reference("c:1")).await.unwrap().unwrap();
+    let c = fixture.store.find_local(&reference("c:1")).await.unwrap().unwrap();
     let kept = c.diff_ids.clone();
     drop(c);
-    let in_use = fixture.store.resolve_local(&reference("b:1")).await.unwrap().unwrap();
+    let in_use = fixture.store.find_local(&reference("b:1")).await.unwrap().unwrap();
     for name in ["a:1", "b:1", "c:1"] {
         assert!(fixture.store.remove(&reference(name)).await.unwrap());
         assert!(!fixture.store.remove(&reference(name)).await.unwrap());
@@ -163,13 +163,13 @@ async fn prune_expires_references_unless_kept_or_leased() {
     let names = ["a:1", "b:1", "c:1", "d:1"];
     let pairs: Vec<_> = names.into_iter().zip(&images).collect();
     fixture.import(oci_archive(&pairs)).await.unwrap();
-    let in_use = fixture.store.resolve_local(&reference("a:1")).await.unwrap();
+    let in_use = fixture.store.find_local(&reference("a:1")).await.unwrap();
     let keep = KeepSet {
         references: HashSet::from([reference("c:1")]),
         digests: HashSet::from([images[1].digest()]),
-        loaded: false,
+        keep_loaded_images: false,
     };
-    let keep_loaded = KeepSet { loaded: true, ..keep.clone() };
+    let keep_loaded = KeepSet { keep_loaded_images: true, ..keep.clone() };
     let freed = fixture.store.prune(keep_loaded, Duration::ZERO).await.unwrap();
     assert_eq!((freed.references, freed.layers), (0, 0));
     let freed = fixture.store.prune(keep.clone(), Duration::ZERO).await.unwrap();
@@ -178,7 +178,7 @@ async fn prune_expires_references_unless_kept_or_leased() {
     let freed = fixture.store.prune(keep, Duration::ZERO).await.unwrap();
     assert_eq!((freed.references, freed.layers), (1, 1));
     for name in ["b:1", "c:1"] {
-        assert!(fixture.store.resolve_local(&reference(name)).await.unwrap().is_some(), "{name}");
+        assert!(fixture.store.find_local(&reference(name)).await.unwrap().is_some(), "{name}");
     }
 }
 
@@ -187,14 +187,14 @@ async fn images_are_evicted_only_when_space_is_needed() {
     let fixture = TestStore::new();
     fixture.import(oci_archive(&[("a:1", &sample(b"a")), ("b:1", &sample(b"b"))])).await.unwrap();
     let space = fixture.store.capacity().await.unwrap();
-    assert!(space.free > 0 && space.free <= space.total);
+    assert!(space.free_bytes > 0 && space.free_bytes <= space.total_bytes);
     let freed = fixture.store.reclaim_space(KeepSet::default(), 0).await.unwrap();
     assert_eq!(freed, cluster_image::PruneStats::default());
     // Request more free space than the disk can have.
     let keep = KeepSet { references: HashSet::from([reference("a:1")]), ..KeepSet::default() };
     let freed = fixture.store.reclaim_space(keep, u64::MAX).await.unwrap();
     assert_eq!((freed.references, freed.layers), (1, 1));
-    assert!(fixture.store.resolve_local(&reference("a:1")).await.unwrap().is_some());
+    assert!(fixture.store.find_local(&reference("a:1")).await.unwrap().is_some());
 }
 
 #[tokio::test]
@@ -204,9 +204,9 @@ async fn second_tag_keeps_the_image_alive() {
     fixture.store.tag(&reference("a:1"), &reference("r.example/b:2")).await.unwrap();
     assert!(fixture.store.remove(&reference("a:1")).await.unwrap());
     fixture.store.prune(KeepSet::default(), Duration::MAX).await.unwrap();
-    assert!(fixture.store.resolve_local(&reference("r.example/b:2")).await.unwrap().is_some());
+    assert!(fixture.store.find_local(&reference("r.example/b:2")).await.unwrap().is_some());
     let missing = fixture.store.tag(&reference("a:1"), &reference("c:1")).await;
-    assert!(matches!(missing, Err(ImageError::NotFound { .. })));
+    assert!(matches!(missing, Err(ImageError::NotInStore { .. })));
 }
 
 /// Managers record the digest that a tag had when a service was created, and request the image by that digest.
@@ -217,7 +217,7 @@ async fn replaced_image_stays_available_by_digest() {
     let name = reference("app:1");
     let (old_name, new_name) = (name.pinned(old.digest()), name.pinned(new.digest()));
     let content = async |name: &cluster_image::ImageReference| {
-        let image = fixture.store.resolve_local(name).await.unwrap()?;
+        let image = fixture.store.find_local(name).await.unwrap()?;
         Some(String::from_utf8(fs::read(image.layers[1].join("own")).unwrap()).unwrap())
     };
     let mut before_ms = 1;
@@ -238,7 +238,7 @@ async fn replaced_image_stays_available_by_digest() {
     // A retained revision may need the old image again, even if no container uses it now.
     let kept = KeepSet {
         references: HashSet::from([old_name.clone()]),
-        loaded: true,
+        keep_loaded_images: true,
         ..KeepSet::default()
     };
     fixture.store.reclaim_space(kept.clone(), u64::MAX).await.unwrap();
@@ -246,7 +246,7 @@ async fn replaced_image_stays_available_by_digest() {
     fixture.store.prune(KeepSet::default(), Duration::MAX).await.unwrap();
     assert_eq!(content(&old_name).await.as_deref(), Some("old"));
     // Once no revision needs it, the old image is evicted, and the tagged image stays.
-    let loaded = KeepSet { loaded: true, ..KeepSet::default() };
+    let loaded = KeepSet { keep_loaded_images: true, ..KeepSet::default() };
     let freed = fixture.store.reclaim_space(loaded, u64::MAX).await.unwrap();
     assert_eq!((freed.references, freed.layers), (1, 1));
     assert_eq!(content(&old_name).await, None);
@@ -262,10 +262,10 @@ async fn unreferenced_legacy_image_is_found_by_digest() {
     fs::write(dir.path().join("refs.json"), r#"{"version":1,"refs":{}}"#).unwrap();
     let store = ImageStore::open(dir.path()).unwrap();
     let pinned = reference("app:1").pinned(old.digest());
-    assert!(store.resolve_local(&pinned).await.unwrap().is_some());
+    assert!(store.find_local(&pinned).await.unwrap().is_some());
     // The digest of a configuration does not identify an image.
     let config = reference("app:1").pinned(cluster_image::Digest::sha256(&old.config));
-    assert!(store.resolve_local(&config).await.unwrap().is_none());
+    assert!(store.find_local(&config).await.unwrap().is_none());
 }
 
 #[tokio::test]

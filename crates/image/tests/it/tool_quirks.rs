@@ -73,7 +73,7 @@ async fn extracted_archive_imports_from_a_directory() {
         tar::Archive::new(&archive[..]).unpack(&dir).unwrap();
         let imported = fixture.store.import(&dir).await.unwrap();
         assert_eq!((&imported[0].names[..], imported.len()), (&[reference("web:1")][..], 1));
-        assert!(fixture.store.resolve_local(&reference("web:1")).await.unwrap().is_some());
+        assert!(fixture.store.find_local(&reference("web:1")).await.unwrap().is_some());
     }
 }
 
@@ -83,7 +83,7 @@ async fn non_image_input_is_identified_in_the_error() {
         .file("etc/passwd", b"")
         .file("usr/bin/x", b"")
         .symlink("etc/mtab", "/proc/mounts")
-        .raw(EntryType::Char, "dev/null", "", 0o666, b"");
+        .raw_entry(EntryType::Char, "dev/null", "", 0o666, b"");
     for (archive, expected) in [
         (files.bytes(), "docker export"),
         ([&b"PK\x03\x04"[..], &[1; 2000]].concat(), "zip"),
@@ -185,7 +185,7 @@ async fn symlink_to_lower_layer_directory_is_followed() {
     let fixture = TestStore::new();
     let image = TestImage::new(vec![lower, upper]);
     fixture.import(oci_archive(&[("t:1", &image)])).await.unwrap();
-    let found = fixture.store.resolve_local(&reference("t:1")).await.unwrap().unwrap();
+    let found = fixture.store.find_local(&reference("t:1")).await.unwrap().unwrap();
     assert_eq!(fs::read(found.layers[1].join("run/app.pid")).unwrap(), b"1");
     use std::os::unix::fs::PermissionsExt;
     let mode = fs::metadata(found.layers[1].join("run")).unwrap().permissions().mode();

@@ -16,7 +16,7 @@ async fn unpack_layers(
 ) -> Result<Vec<PathBuf>, ImageError> {
     let image = TestImage::new(layers);
     fixture.import(oci_archive(&[("t:1", &image)])).await?;
-    let image = fixture.store.resolve_local(&reference("t:1")).await?.unwrap();
+    let image = fixture.store.find_local(&reference("t:1")).await?.unwrap();
     Ok(image.layers)
 }
 
@@ -34,10 +34,10 @@ async fn file_attributes_are_preserved() {
     let layer = TarBuilder::new()
         .dir("./", 0o750)
         .dir("bin/", 0o711)
-        .raw(EntryType::Regular, "bin/su", "", 0o4755, b"su")
+        .raw_entry(EntryType::Regular, "bin/su", "", 0o4755, b"su")
         .hard_link("bin/again", "bin/su")
         .symlink("bin/far", "/etc/passwd")
-        .raw(EntryType::Fifo, "pipe", "", 0o620, b"")
+        .raw_entry(EntryType::Fifo, "pipe", "", 0o620, b"")
         .pax(&[
             ("SCHILY.xattr.security.capability", capability),
             ("SCHILY.xattr.user.note", b"two\nlines"),
@@ -192,7 +192,7 @@ async fn unsafe_and_malformed_entries_are_rejected() {
         TarBuilder::new().dir("d/", 0o755).hard_link("a", "d"),
         TarBuilder::new().symlink("a", ""),
         TarBuilder::new().file("a", b"").file("a/b", b""),
-        TarBuilder::new().raw(EntryType::new(b'%'), "odd", "", 0o600, b""),
+        TarBuilder::new().raw_entry(EntryType::new(b'%'), "odd", "", 0o600, b""),
     ] {
         let error = unpack_error(layer).await;
         assert!(matches!(error, ImageError::MalformedArchive { .. }), "{error}");
@@ -205,7 +205,7 @@ async fn unsafe_and_malformed_entries_are_rejected() {
 
 #[tokio::test]
 async fn device_nodes_are_skipped() {
-    let device = |tar: TarBuilder, path: &str| tar.raw(EntryType::Char, path, "", 0o666, b"");
+    let device = |tar: TarBuilder, path: &str| tar.raw_entry(EntryType::Char, path, "", 0o666, b"");
     let layer = device(device(TarBuilder::new().dir("dev/", 0o755), "dev/null"), "jail/dev/null");
     let fixture = TestStore::new();
     let dirs = unpack_layers(&fixture, vec![layer.file("after", b"").bytes()]).await.unwrap();
@@ -216,12 +216,12 @@ async fn device_nodes_are_skipped() {
 #[tokio::test]
 async fn layer_limits_are_enforced() {
     let limits = ImageLimits {
-        layer_entries: 3,
-        layer_bytes: 1 << 20,
-        compression_ratio: 10,
+        max_layer_entries: 3,
+        max_layer_bytes: 1 << 20,
+        max_compression_ratio: 10,
         ratio_exempt_bytes: 64 << 10,
-        header_bytes: 16 << 10,
-        path_bytes: 600,
+        max_header_bytes: 16 << 10,
+        max_path_bytes: 600,
         ..ImageLimits::default()
     };
     let many = (0..4).fold(TarBuilder::new(), |tar, i| tar.file(&format!("f{i}"), b""));
@@ -253,7 +253,7 @@ async fn layer_limits_are_enforced() {
 #[tokio::test]
 async fn runs_of_zeros_become_holes() {
     let limits = ImageLimits {
-        compression_ratio: 10,
+        max_compression_ratio: 10,
         ratio_exempt_bytes: 64 << 10,
         ..ImageLimits::default()
     };
@@ -262,7 +262,7 @@ async fn runs_of_zeros_become_holes() {
     let image = TestImage::build(vec![layer], gzip, &Platform::host());
     let fixture = TestStore::with_limits(limits);
     fixture.import(oci_archive(&[("t:1", &image)])).await.unwrap();
-    let image = fixture.store.resolve_local(&reference("t:1")).await.unwrap().unwrap();
+    let image = fixture.store.find_local(&reference("t:1")).await.unwrap().unwrap();
     let path = image.layers[0].join("lastlog");
     assert_eq!(fs::read(&path).unwrap(), content);
     assert!(fs::metadata(&path).unwrap().blocks() * 512 < 2 << 20);

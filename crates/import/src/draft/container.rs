@@ -88,7 +88,7 @@ fn convert_container(writer: &mut DraftWriter<'_>, member: &ApplicationMember) -
     service
         .string("image", images::pin_container_image(writer, &config.take_string("Image"), image));
     convert_process(&mut config, &image["Config"], &mut service);
-    process::environment(writer, config.take_strings("Env"), image, true, &mut service);
+    process::convert_environment(writer, config.take_strings("Env"), image, true, &mut service);
     let mut labels = user_labels(config.take_pairs("Labels"));
     labels.retain(|(key, value)| image["Config"]["Labels"][key] != **value);
     service.pairs("labels", labels);
@@ -125,8 +125,8 @@ fn convert_container(writer: &mut DraftWriter<'_>, member: &ApplicationMember) -
     config.skip(&["Volumes"]);
     mounts::add_mounts(mounts::convert_container_mounts(writer, member, &mut host), &mut service);
     host_config::convert_host_config(writer, &mut host, &mut service);
-    writer.report_unconsumed(&["services", &member.key], config);
-    writer.report_unconsumed(&["services", &member.key], host);
+    writer.report_unconverted(&["services", &member.key], config);
+    writer.report_unconverted(&["services", &member.key], host);
     service
 }
 
@@ -146,12 +146,13 @@ fn convert_process(config: &mut JsonFields, image: &Value, service: &mut YamlMap
         service.strings("command", command);
     }
     for field in ["WorkingDir", "User", "StopSignal", "Healthcheck"] {
-        config.skip_default(field, image[field].clone());
+        config.skip_if_equal(field, image[field].clone());
     }
     if json_str(&image["WorkingDir"]).is_empty() {
-        config.skip_default("WorkingDir", "/");
+        config.skip_if_equal("WorkingDir", "/");
     }
-    // Compose cannot express a timeout of -1 (wait forever), so that value stays unconsumed and is reported.
+    // Compose cannot express a timeout of -1 (wait forever). That value is left in `config`, so that it is later
+    // reported as a setting that was not converted.
     let timeout = config.peek("StopTimeout").as_u64().and_then(|_| config.take_i64("StopTimeout"));
     service
         .string("working_dir", config.take_string("WorkingDir"))

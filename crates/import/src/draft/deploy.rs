@@ -14,21 +14,22 @@ pub fn convert_deploy(
 ) -> YamlMapBuilder {
     let mut deploy = yaml_map();
     spec.with_object("Mode", |fields| convert_mode(writer, fields, &mut deploy));
-    spec.skip_default("EndpointSpec.Mode", "vip");
+    spec.skip_if_equal("EndpointSpec.Mode", "vip");
     deploy
         .string("endpoint_mode", spec.take_string("EndpointSpec.Mode"))
         .pairs("labels", user_labels(spec.take_pairs("Labels")))
         .nested(
             "placement",
-            &mut spec.with_object("TaskTemplate.Placement", |fields| placement(writer, fields)),
+            &mut spec
+                .with_object("TaskTemplate.Placement", |fields| convert_placement(writer, fields)),
         )
-        .nested("resources", &mut spec.with_object("TaskTemplate.Resources", resources))
+        .nested("resources", &mut spec.with_object("TaskTemplate.Resources", convert_resources))
         .nested(
             "restart_policy",
             &mut spec.with_object("TaskTemplate.RestartPolicy", restart_policy),
         )
-        .nested("update_config", &mut spec.with_object("UpdateConfig", rollout))
-        .nested("rollback_config", &mut spec.with_object("RollbackConfig", rollout));
+        .nested("update_config", &mut spec.with_object("UpdateConfig", convert_rollout))
+        .nested("rollback_config", &mut spec.with_object("RollbackConfig", convert_rollout));
     let labels = &member.json["Spec"]["Labels"];
     if labels["swarm.cronjob.enable"] == "true" {
         report_cron_schedule(writer, json_str(&labels["swarm.cronjob.schedule"]));
@@ -42,7 +43,8 @@ pub fn convert_deploy(
     deploy
 }
 
-/// Always writes `mode`, because `stack deploy` then treats the file as a Swarm file and replaces unhealthy tasks.
+/// Always writes `mode`, even the default. `stack deploy` recognizes a Swarm file by this key, and then replaces
+/// unhealthy tasks as a Swarm does.
 fn convert_mode(writer: &mut DraftWriter<'_>, mode: &mut JsonFields, deploy: &mut YamlMapBuilder) {
     let modes =
         [("Global", "global"), ("GlobalJob", "global-job"), ("ReplicatedJob", "replicated-job")];
@@ -88,7 +90,7 @@ fn report_cron_schedule(writer: &mut DraftWriter<'_>, schedule: &str) {
     writer.report(Severity::NeedsYou, &["deploy", "labels", "swarm.cronjob.schedule"], text);
 }
 
-fn placement(writer: &mut DraftWriter<'_>, fields: &mut JsonFields) -> YamlMapBuilder {
+fn convert_placement(writer: &mut DraftWriter<'_>, fields: &mut JsonFields) -> YamlMapBuilder {
     // The Docker CLI copies the platforms from the image.
     fields.skip(&["Platforms"]);
     let constraints = fields.take_strings("Constraints").into_iter();
@@ -159,7 +161,7 @@ fn report_node_label(writer: &mut DraftWriter<'_>, severity: Severity, key: &str
     }
 }
 
-fn resources(fields: &mut JsonFields) -> YamlMapBuilder {
+fn convert_resources(fields: &mut JsonFields) -> YamlMapBuilder {
     let mut resources = yaml_map();
     for (field, key) in [("Limits", "limits"), ("Reservations", "reservations")] {
         let mut values = yaml_map();
@@ -171,7 +173,7 @@ fn resources(fields: &mut JsonFields) -> YamlMapBuilder {
                 Some(yaml_map().nested("discrete_resource_spec", &mut spec).build())
             });
             values
-                .cores("cpus", fields.take_nonzero("NanoCPUs"))
+                .cpu_cores("cpus", fields.take_nonzero("NanoCPUs"))
                 .bytes("memory", fields.take_nonzero("MemoryBytes"))
                 .number("pids", fields.take_nonzero("Pids"))
                 .list("generic_resources", generic);
@@ -191,7 +193,7 @@ fn restart_policy(fields: &mut JsonFields) -> YamlMapBuilder {
     policy
 }
 
-fn rollout(fields: &mut JsonFields) -> YamlMapBuilder {
+fn convert_rollout(fields: &mut JsonFields) -> YamlMapBuilder {
     // Docker stores the ratio as a 32-bit float, while the cluster stores millionths.
     let ratio = fields.take("MaxFailureRatio").as_f64().filter(|ratio| *ratio > 0.0);
     let mut rollout = yaml_map();

@@ -73,14 +73,14 @@ pub fn convert_host_config(
         (name, _) => name,
     };
     let devices = host.map_items("Devices", |device| {
-        device.skip_default("CgroupPermissions", "rwm");
+        device.skip_if_equal("CgroupPermissions", "rwm");
         let parts = ["PathOnHost", "PathInContainer", "CgroupPermissions"]
             .map(|field| device.take_string(field));
         Some(parts.join(":").trim_end_matches(':').to_owned())
     });
     service
         .string("restart", restart)
-        .cores("cpus", host.take_nonzero("NanoCpus"))
+        .cpu_cores("cpus", host.take_nonzero("NanoCpus"))
         .bytes("mem_limit", host.take_nonzero("Memory"))
         .bytes("mem_reservation", host.take_nonzero("MemoryReservation"))
         .number("memswap_limit", host.take_nonzero("MemorySwap"))
@@ -104,22 +104,22 @@ pub fn convert_host_config(
 fn skip_defaults(info: &Value, host: &mut JsonFields) {
     host.skip(&["ConsoleSize", "ContainerIDFile"]);
     // With cgroup v2 the default is `private`, so `host` is an explicit choice and is reported.
-    host.skip_default("CgroupnsMode", "private");
+    host.skip_if_equal("CgroupnsMode", "private");
     if info["CgroupVersion"] != "2" {
-        host.skip_default("CgroupnsMode", "host");
+        host.skip_if_equal("CgroupnsMode", "host");
     }
-    host.skip_default("IpcMode", "private");
-    host.skip_default("IpcMode", "shareable");
-    host.skip_default("Isolation", "default");
-    host.skip_default("MemorySwappiness", -1);
-    host.skip_default("RestartPolicy.Name", "no");
-    host.skip_default("Runtime", "runc");
-    host.skip_default("Runtime", "io.containerd.runc.v2");
-    host.skip_default("ShmSize", DEFAULT_SHM_BYTES);
+    host.skip_if_equal("IpcMode", "private");
+    host.skip_if_equal("IpcMode", "shareable");
+    host.skip_if_equal("Isolation", "default");
+    host.skip_if_equal("MemorySwappiness", -1);
+    host.skip_if_equal("RestartPolicy.Name", "no");
+    host.skip_if_equal("Runtime", "runc");
+    host.skip_if_equal("Runtime", "io.containerd.runc.v2");
+    host.skip_if_equal("ShmSize", DEFAULT_SHM_BYTES);
     let memory = host.peek("Memory").as_i64().unwrap_or(0);
-    host.skip_default("MemorySwap", memory.saturating_mul(2));
+    host.skip_if_equal("MemorySwap", memory.saturating_mul(2));
     if memory == 0 || info["SwapLimit"] == false {
-        host.skip_default("MemorySwap", -1);
+        host.skip_if_equal("MemorySwap", -1);
     }
 }
 
@@ -129,8 +129,8 @@ fn security_options(host: &mut JsonFields) -> Vec<String> {
     if is_empty("MaskedPaths") && is_empty("ReadonlyPaths") {
         options.push("systempaths=unconfined".to_owned());
     }
-    // Docker's default path lists grow with each release, so they are recognized by their shape instead of compared
-    // exactly.
+    // Docker's default path lists grow with each release, so they cannot be compared exactly. A list counts as the
+    // default if it has one well-known path and only paths below `/proc` and `/sys`.
     for (field, marker_path) in [("MaskedPaths", "/proc/kcore"), ("ReadonlyPaths", "/proc/sys")] {
         let paths = json_strings(host.peek(field));
         let is_kernel_path =
@@ -152,7 +152,8 @@ fn device_requests(host: &mut JsonFields) -> YamlMapBuilder {
             Some(-1) => device.string("count", "all"),
             count => device.number("count", count),
         };
-        // Compose cannot express alternative capability sets, so they stay unconsumed and are reported.
+        // Compose cannot express alternative capability sets. Several sets are left in `request`, so that they are
+        // later reported as not converted.
         if let [only] = json_array(request.peek("Capabilities")) {
             device.strings("capabilities", json_strings(only));
             request.skip(&["Capabilities"]);

@@ -34,14 +34,18 @@ pub fn convert_container_mounts(
     // The container's top-level `Mounts` list has the mounts that resulted from these fields.
     host.skip(&["Binds", "VolumesFrom", "VolumeDriver"]);
     let tmpfs = host.take_pairs("Tmpfs");
-    let mut actual: Vec<&Value> = json_array(&member.json["Mounts"]).iter().collect();
-    actual.sort_by_key(|mount| json_str(&mount["Destination"]));
+    let mut runtime_mounts: Vec<&Value> = json_array(&member.json["Mounts"]).iter().collect();
+    runtime_mounts.sort_by_key(|mount| json_str(&mount["Destination"]));
     let mut mounts = host.map_items("Mounts", |mount| {
         let target = json_str(mount.peek("Target")).trim_end_matches('/');
-        let index = actual.iter().position(|entry| entry["Destination"] == target);
-        convert_mount(writer, mount, Some(index.map_or(&Value::Null, |index| actual.remove(index))))
+        let index = runtime_mounts.iter().position(|entry| entry["Destination"] == target);
+        convert_mount(
+            writer,
+            mount,
+            Some(index.map_or(&Value::Null, |index| runtime_mounts.remove(index))),
+        )
     });
-    for mount in actual.into_iter().filter(|mount| mount["Type"] != "tmpfs") {
+    for mount in runtime_mounts.into_iter().filter(|mount| mount["Type"] != "tmpfs") {
         let options: Vec<&str> = json_str(&mount["Mode"]).split(',').collect();
         let mut fields = JsonFields::new(
             "Mounts",
@@ -76,15 +80,15 @@ pub fn convert_container_mounts(
     mounts
 }
 
-/// Converts one mount. For a container, `actual` is the matching entry of its top-level `Mounts` list.
+/// Converts one mount. For a container, `runtime_mount` is the matching entry of its top-level `Mounts` list.
 pub fn convert_mount(
     writer: &mut DraftWriter<'_>,
     mount: &mut JsonFields,
-    actual: Option<&Value>,
+    runtime_mount: Option<&Value>,
 ) -> Option<ComposeMount> {
     // `Consistency` has no effect on Linux, and Compose files imply `CreateMountpoint`.
     mount.skip(&["Consistency", "BindOptions.CreateMountpoint"]);
-    mount.skip_default("BindOptions.Propagation", "rprivate");
+    mount.skip_if_equal("BindOptions.Propagation", "rprivate");
     let kind = Some(mount.take_string("Type"))
         .filter(|kind| !kind.is_empty())
         .unwrap_or("bind".to_owned());
@@ -96,7 +100,10 @@ pub fn convert_mount(
         return Some(tmpfs);
     }
     if kind == "volume" {
-        let name = actual.and_then(|actual| actual["Name"].as_str()).unwrap_or(&source).to_owned();
+        let name = runtime_mount
+            .and_then(|runtime_mount| runtime_mount["Name"].as_str())
+            .unwrap_or(&source)
+            .to_owned();
         source = volumes::volume_key(writer, &name, &target, mount);
     }
     if kind == "bind" {
@@ -126,7 +133,7 @@ fn short_tmpfs_mount(
     target: &str,
     is_read_only: bool,
 ) -> Option<ComposeMount> {
-    mount.skip_default("TmpfsOptions.Mode", 0o1777);
+    mount.skip_if_equal("TmpfsOptions.Mode", 0o1777);
     let mut options: Vec<String> = json_array(&mount.take("TmpfsOptions.Options"))
         .iter()
         .map(|pair| json_strings(pair).join("="))

@@ -65,7 +65,7 @@ pub fn convert_service_networks(
     spec.map_items(field, |attachment| {
         let network = writer.docker.network(json_str(attachment.peek("Target")))?;
         attachment.skip(&["Target"]);
-        // Tasks have outbound connectivity without the default bridge.
+        // Docker's default bridge is omitted, because tasks in the cluster have outbound connectivity without it.
         if network["Name"] == "bridge" {
             return None;
         }
@@ -92,7 +92,7 @@ pub fn convert_container_networks(
     settings.skip(&SANDBOX_RUNTIME_FIELDS);
     settings.skip(&ENDPOINT_RUNTIME_FIELDS);
     settings.skip(&["Networks"]);
-    writer.report_unconsumed(&["services", &member.key], settings);
+    writer.report_unconverted(&["services", &member.key], settings);
     let (mut networks, mut links) = (yaml_map(), Vec::new());
     for name in json_keys(&json["Networks"]) {
         let mut endpoint =
@@ -122,7 +122,7 @@ pub fn convert_container_networks(
                 networks.put(&network_key(writer, network), attachment.build());
             }
         }
-        writer.report_unconsumed(&["services", &member.key, "networks"], endpoint);
+        writer.report_unconverted(&["services", &member.key, "networks"], endpoint);
     }
     if !service.nested("networks", &mut networks).contains_key("networks") {
         service.string("network_mode", network_mode(writer, mode));
@@ -148,8 +148,8 @@ fn network_mode(writer: &DraftWriter<'_>, mode: &str) -> String {
     )
 }
 
-/// Builds a network attachment. The service key is kept as an alias only if other applications use the network, because
-/// it already resolves within the application.
+/// Builds a network attachment. Within its application, a service is reachable by its service key without an alias. An
+/// alias that equals the key is therefore kept only if other applications use the network.
 fn build_attachment(
     writer: &DraftWriter<'_>,
     network: &Value,
@@ -167,7 +167,7 @@ fn build_attachment(
 
 fn network_key(writer: &mut DraftWriter<'_>, network: &Value) -> String {
     let name = json_str(&network["Name"]);
-    let is_external = !writer.owns(&network["Labels"]);
+    let is_external = !writer.is_owned_by_app(&network["Labels"]);
     let preferred_key = if is_external { name } else { writer.strip_app_prefix(name) };
     writer.declare_once("networks", name, preferred_key, |writer, key| {
         if name != "host" {
@@ -191,11 +191,11 @@ fn network_key(writer: &mut DraftWriter<'_>, network: &Value) -> String {
 fn declare_network(writer: &mut DraftWriter<'_>, key: &str, network: &Value) -> YamlNode {
     let mut fields = JsonFields::new("Network", network);
     fields.skip(&["Id", "Created", "Scope", "Containers", "Peers", "Services", "Status"]);
-    fields.skip_default(
+    fields.skip_if_equal(
         "Driver",
         if writer.application.kind.is_swarm() { "overlay" } else { "bridge" },
     );
-    fields.skip_default("IPAM.Driver", "default");
+    fields.skip_if_equal("IPAM.Driver", "default");
     // Docker 28.0 to 28.2 report `EnableIPv4: false` for every overlay network, although all of them have IPv4.
     if fields.take("EnableIPv4") == false && network["Driver"] != "overlay" {
         let text = "has no IPv4 on Docker; here it has";
@@ -213,7 +213,7 @@ fn declare_network(writer: &mut DraftWriter<'_>, key: &str, network: &Value) -> 
         let subnet = config.take_string("Subnet");
         if let Some((start, _)) = subnet.split_once('/') {
             let first = start.parse::<Ipv4Addr>().map(|start| Ipv4Addr::from(start.to_bits() | 1));
-            config.skip_default(
+            config.skip_if_equal(
                 "Gateway",
                 first.map_or(format!("{start}1"), |address| address.to_string()),
             );
@@ -230,6 +230,6 @@ fn declare_network(writer: &mut DraftWriter<'_>, key: &str, network: &Value) -> 
         .flag("enable_ipv6", fields.take_bool("EnableIPv6"))
         .nested("ipam", yaml_map().list("config", subnets))
         .pairs("labels", user_labels(fields.take_pairs("Labels")));
-    writer.report_unconsumed(&["networks", key], fields);
+    writer.report_unconverted(&["networks", key], fields);
     declaration.build()
 }

@@ -10,7 +10,7 @@ use crate::tree::{YamlMapBuilder, yaml_map};
 
 /// Converts environment variables. If `includes_image_env` is set, the image's own variables are omitted: Docker copies
 /// them into a container's list.
-pub fn environment(
+pub fn convert_environment(
     writer: &mut DraftWriter<'_>,
     variables: Vec<String>,
     image: &Value,
@@ -27,7 +27,8 @@ pub fn environment(
         match variable.split_once('=') {
             Some(_) if includes_image_env && image_env.contains(variable) => {}
             Some((key, value)) => pairs.push((key.to_owned(), value.to_owned())),
-            // In a Compose file, a name without a value would take its value from the shell.
+            // A name without a value unsets the variable on Docker. It cannot be written to a Compose file, where it
+            // would take its value from the shell, so the difference is reported.
             None if image.is_null() || image_env.iter().any(|pair| name(pair) == *variable) => {
                 let text =
                     format!("{variable} is unset on Docker; here it has the image's value, if any");

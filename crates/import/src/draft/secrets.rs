@@ -16,7 +16,8 @@ pub fn convert_references(
 ) {
     for (section, kind) in [("secrets", "Secret"), ("configs", "Config")] {
         let references = container.map_items(&format!("{kind}s"), |reference| {
-            // A reference without `File` is a Windows credential spec. It stays unconsumed and is reported.
+            // A reference without `File` is a Windows credential spec. It is skipped here, and later reported as not
+            // converted.
             reference.peek("File").as_object()?;
             let (id, name) = (
                 reference.take_string(&format!("{kind}ID")),
@@ -28,8 +29,8 @@ pub fn convert_references(
                 writer.strip_app_prefix(&name),
                 |writer, key| declare_external(writer, section, key, id, &name),
             );
-            reference.skip_default("File.UID", "0");
-            reference.skip_default("File.GID", "0");
+            reference.skip_if_equal("File.UID", "0");
+            reference.skip_if_equal("File.GID", "0");
             let mode = reference.take_i64("File.Mode").filter(|mode| *mode != DEFAULT_FILE_MODE);
             let mut entry = yaml_map();
             entry.string("source", key).string("target", reference.take_string("File.Name"));

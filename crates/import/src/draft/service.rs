@@ -19,7 +19,7 @@ pub fn convert_service(writer: &mut DraftWriter<'_>, member: &ApplicationMember)
     let mut service = yaml_map();
     // `ForceUpdate` is only a counter of forced restarts.
     spec.skip(&["Name", "TaskTemplate.ForceUpdate"]);
-    spec.skip_default("TaskTemplate.Runtime", "container");
+    spec.skip_if_equal("TaskTemplate.Runtime", "container");
     spec.with_object("TaskTemplate.ContainerSpec", |container| {
         convert_process(writer, container, &mut service);
         convert_security(container, &mut service);
@@ -54,7 +54,7 @@ pub fn convert_service(writer: &mut DraftWriter<'_>, member: &ApplicationMember)
         let text = "its last update has not finished, so some tasks run older settings than these";
         writer.report(Severity::Difference, &[], text);
     }
-    writer.report_unconsumed(&["services", &member.key], spec);
+    writer.report_unconverted(&["services", &member.key], spec);
     service.build()
 }
 
@@ -72,7 +72,7 @@ fn convert_process(
         words => service.strings("entrypoint", words),
     };
     service.strings("command", container.take_strings("Args"));
-    process::environment(writer, container.take_strings("Env"), image, false, service);
+    process::convert_environment(writer, container.take_strings("Env"), image, false, service);
     service
         .string("working_dir", container.take_string("Dir"))
         .string("user", container.take_string("User"))
@@ -100,7 +100,7 @@ fn convert_process(
 }
 
 fn convert_security(container: &mut JsonFields, service: &mut YamlMapBuilder) {
-    container.skip_default("Isolation", "default");
+    container.skip_if_equal("Isolation", "default");
     service
         .flag("read_only", container.take_bool("ReadOnly"))
         .unique_strings("cap_add", container.take_strings("CapabilityAdd"))
@@ -119,7 +119,7 @@ fn security_options(privileges: &mut JsonFields) -> Vec<String> {
     for (field, disabled_value, key) in
         [("Seccomp.Mode", "unconfined", "seccomp"), ("AppArmor.Mode", "disabled", "apparmor")]
     {
-        privileges.skip_default(field, "default");
+        privileges.skip_if_equal(field, "default");
         if privileges.peek(field) == disabled_value {
             privileges.skip(&[field]);
             options.push(format!("{key}=unconfined"));
@@ -161,7 +161,7 @@ fn convert_ports(spec: &mut JsonFields, service: &Value) -> Vec<YamlNode> {
             };
             assigned.remove(assigned.iter().position(is_match)?)["PublishedPort"].as_i64()
         });
-        port.skip_default("PublishMode", "ingress");
+        port.skip_if_equal("PublishMode", "ingress");
         let mut entry = yaml_map();
         entry.number("target", target).number("published", published);
         entry.string("protocol", if protocol == "tcp" { "" } else { &protocol });

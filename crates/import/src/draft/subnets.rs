@@ -27,8 +27,8 @@ pub(super) fn is_preserved(
     config: &Value,
 ) -> bool {
     let subnet = json_str(&config["Subnet"]);
-    // Outside a Swarm, Docker reports a user-defined subnet exactly as it was specified, and always adds a gateway to
-    // an automatically allocated subnet.
+    // Outside a Swarm, Docker always adds a gateway to a subnet that it allocated, and reports a user-defined subnet
+    // exactly as it was specified. A subnet without a gateway must therefore be user-defined.
     let is_user_defined = network["Scope"] == "local" && json_str(&config["Gateway"]).is_empty()
         || !json_str(&config["IPRange"]).is_empty();
     is_user_defined
@@ -100,7 +100,8 @@ fn is_from_default_pool(info: &Value, subnet: &str) -> bool {
         [("10.0.0.0/8", Some(24)), ("172.16.0.0/12", Some(16)), ("192.168.0.0/16", Some(20))];
     swarm_pools.chain(daemon_pools).chain(builtin_pools).any(|(pool, size)| {
         parse_ipv4_cidr(pool).is_some_and(|(first, pool_bits)| {
-            // Docker allocates subnets in order, and few installations have more than 256 networks.
+            // Docker allocates subnets in order, and few installations have more than 256 networks, so only the first
+            // 256 subnets of a pool count as automatic.
             let max_offset = 1_u64 << 32_u32.saturating_sub(pool_bits.max(bits.saturating_sub(8)));
             size == Some(bits.into())
                 && start.checked_sub(first).is_some_and(|offset| u64::from(offset) < max_offset)

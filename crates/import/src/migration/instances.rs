@@ -66,7 +66,7 @@ pub enum MountSource {
     Unresolved,
 }
 
-/// Returns an instance for each container of the application, or for each of its services' [`representative_tasks`].
+/// Returns an instance for each container of the application, or for each of its services' [`tasks_locating_data`].
 pub fn list_instances(
     application: &Application,
     env: &DockerEnvironment,
@@ -91,7 +91,7 @@ pub fn list_instances(
             ));
             continue;
         }
-        for task in representative_tasks(member) {
+        for task in tasks_locating_data(member) {
             let (host, is_running) =
                 (env.host_by_node_id(json_str(&task["NodeID"])), specs::is_task_active(task));
             let spec = &task["Spec"]["ContainerSpec"];
@@ -111,7 +111,7 @@ pub fn list_instances(
 
 /// Returns the tasks that show where a service stores its data: the active tasks, or else the latest task that had a
 /// container.
-pub fn representative_tasks(member: &ApplicationMember) -> Vec<&Value> {
+pub fn tasks_locating_data(member: &ApplicationMember) -> Vec<&Value> {
     let started = || member.tasks.iter().filter(|task| !task_container_id(task).is_empty());
     let running: Vec<&Value> = started().filter(|task| specs::is_task_active(task)).collect();
     if running.is_empty() {
@@ -133,7 +133,7 @@ impl DockerEnvironment {
     }
 
     /// Returns the local host, or `None` if the application belongs to a Swarm with other nodes.
-    pub fn sole_host(&self) -> Option<DockerHost> {
+    pub fn only_possible_host(&self) -> Option<DockerHost> {
         let is_local = |node: &Value| node["ID"] == self.info["Swarm"]["NodeID"];
         self.nodes.iter().all(is_local).then(|| self.local_host())
     }

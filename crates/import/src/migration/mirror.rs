@@ -47,14 +47,14 @@ struct MirrorState {
     stats: MirrorStats,
     protection: ChangeProtection,
     /// The first target path of each hard-linked source file, by its device and inode number in the source.
-    links: HashMap<(u64, u64), PathBuf>,
+    first_link_paths: HashMap<(u64, u64), PathBuf>,
     /// The hard-linked target inodes that are already matched to a source file.
     claimed_inodes: BTreeSet<(u64, u64)>,
     /// The source and target paths of files whose content may not be on disk yet.
     unsynced: Vec<(PathBuf, PathBuf)>,
     /// An open file on each file system that was written to, for `syncfs`. Other file systems may be mounted inside the
     /// target.
-    devices: HashMap<u64, File>,
+    sync_handles: HashMap<u64, File>,
 }
 
 enum WalkStep {
@@ -96,11 +96,11 @@ pub fn mirror(from: &Path, to: &Path, protection: ChangeProtection) -> Result<Mi
 
 impl MirrorState {
     fn sync(&self) -> io::Result<()> {
-        Ok(self.devices.values().try_for_each(rustix::fs::syncfs)?)
+        Ok(self.sync_handles.values().try_for_each(rustix::fs::syncfs)?)
     }
 
-    /// Syncs the written files, then sets their metadata. Otherwise the journal could persist a modification time
-    /// before the data blocks, and a later run would skip the file.
+    /// Syncs the written files, then sets their metadata. Otherwise the file system could persist a modification time
+    /// before the data blocks. After a power loss, the next run would then skip the incomplete file as unchanged.
     fn flush_unsynced(&mut self, root: &Path) -> Result<(), Error> {
         self.sync().map_err(io_error("syncing", root))?;
         for (from, to) in self.unsynced.drain(..) {
@@ -114,14 +114,14 @@ impl MirrorState {
     fn mirror_entry(&mut self, from: &Path, to: &Path) -> io::Result<Option<BTreeSet<OsString>>> {
         let source = fs::symlink_metadata(from)?;
         let kind = source.file_type();
-        if !kind.is_dir() && self.protection.covers_excluded(to) {
+        if !kind.is_dir() && self.protection.contains_excluded(to) {
             return Ok(None);
         }
         let mut target = match fs::symlink_metadata(to) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             result => Some(result?),
         };
-        let first_link = self.links.get(&inode_id(&source)).cloned();
+        let first_link = self.first_link_paths.get(&inode_id(&source)).cloned();
         if let Some(old) = &target
             && self.prepare_target(from, &source, to, old, first_link.as_deref())?
         {
@@ -146,7 +146,7 @@ impl MirrorState {
             (None, Some(_)) => {}
         }
         if source.nlink() > 1 {
-            self.links.insert(inode_id(&source), to.to_owned());
+            self.first_link_paths.insert(inode_id(&source), to.to_owned());
         }
         if needs_write {
             self.unsynced.push((from.to_owned(), to.to_owned()));
@@ -165,7 +165,7 @@ impl MirrorState {
         old: &Metadata,
         first_link: Option<&Path>,
     ) -> io::Result<bool> {
-        self.protection.observe(to, old);
+        self.protection.record_and_check_change(to, old);
         let is_reusable = self.can_reuse_target(from, source, to, old, first_link)?;
         let are_files = source.is_file() && old.is_file();
         let is_overwritten =
@@ -227,7 +227,7 @@ impl MirrorState {
             let kind = fs::symlink_metadata(&path)?.file_type();
             // The import did not copy device nodes, so their absence from the source is not a deletion.
             let is_device = kind.is_block_device() || kind.is_char_device();
-            if is_device || self.protection.covers_excluded(&path) {
+            if is_device || self.protection.contains_excluded(&path) {
                 continue;
             }
             if is_backup_dir(name) {
@@ -257,7 +257,7 @@ impl MirrorState {
                 source_file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut source_block)?;
             if length == 0 {
                 self.stats.files += 1;
-                self.devices.entry(target_file.metadata()?.dev()).or_insert(target_file);
+                self.sync_handles.entry(target_file.metadata()?.dev()).or_insert(target_file);
                 return Ok(());
             }
             target_file.read_exact_at(&mut target_block[..length], offset)?;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster_compose::stack::{Stack, stop_groups};
+use cluster_compose::stack::{Stack, group_by_stop_order};
 
 use super::json_str;
 use crate::ApplicationMember;
@@ -27,7 +27,7 @@ pub fn stop_order<'a>(
     members: &'a [ApplicationMember],
     declared: &ServiceDependencies,
 ) -> Vec<Vec<&'a ApplicationMember>> {
-    stop_groups(
+    group_by_stop_order(
         members.iter().collect(),
         |member| &member.key,
         |member| depends_on(member, declared),

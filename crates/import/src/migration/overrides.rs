@@ -34,7 +34,7 @@ pub struct ServiceOverride {
     /// The mount targets at which the containers have a volume that the Compose files do not declare.
     pub volumes: BTreeSet<String>,
     /// The workers that the service is pinned to, because it uses paths, devices or ports of their hosts.
-    pub workers: BTreeSet<String>,
+    pub pinned_workers: BTreeSet<String>,
     /// Whether `restart` must be written, because adding a `deploy` key would change the default restart policy.
     pub needs_explicit_restart: bool,
     pub image: Option<String>,
@@ -63,13 +63,13 @@ pub fn compute_overrides(
         if let Some(resource) = host_dependency(service) {
             let reason = format!("service {} uses {resource}", service.key);
             for host in service_instances().map(|instance| &instance.host).chain(sole_host) {
-                entry.workers.insert(host.require_worker(workers, &reason)?.to_owned());
+                entry.pinned_workers.insert(host.require_worker(workers, &reason)?.to_owned());
             }
             // A global service that runs on all workers should also run on nodes that join later.
-            if entry.workers.len() == workers.len() && service.is_global() {
-                entry.workers.clear();
+            if entry.pinned_workers.len() == workers.len() && service.is_global() {
+                entry.pinned_workers.clear();
             }
-            entry.needs_explicit_restart = !entry.workers.is_empty()
+            entry.needs_explicit_restart = !entry.pinned_workers.is_empty()
                 && service.key_locations.iter().all(|(key, _)| key != "restart" && key != "deploy");
         }
         if entry != ServiceOverride::default() {
@@ -142,11 +142,12 @@ impl ComposeOverrides {
             if entry.needs_explicit_restart {
                 yaml.push_str("    restart: on-failure\n");
             }
-            let constraint = match entry.workers.iter().cloned().collect::<Vec<_>>().as_slice() {
-                [] => continue,
-                [worker] => format!("node.hostname=={worker}"),
-                hostnames => format!("node.hostname in ({})", hostnames.join(", ")),
-            };
+            let constraint =
+                match entry.pinned_workers.iter().cloned().collect::<Vec<_>>().as_slice() {
+                    [] => continue,
+                    [worker] => format!("node.hostname=={worker}"),
+                    hostnames => format!("node.hostname in ({})", hostnames.join(", ")),
+                };
             let constraint = quoted(&constraint);
             let _ = writeln!(
                 yaml,
@@ -163,8 +164,8 @@ impl ComposeOverrides {
             let volume_notice =
                 |target| format!("service {key} gets a volume at {target}, as it has on Docker");
             lines.extend(entry.volumes.iter().map(volume_notice));
-            if !entry.workers.is_empty() {
-                let workers = entry.workers.iter().cloned().collect::<Vec<_>>().join(", ");
+            if !entry.pinned_workers.is_empty() {
+                let workers = entry.pinned_workers.iter().cloned().collect::<Vec<_>>().join(", ");
                 lines.push(format!(
                     "service {key} stays on {workers}, whose files or ports it uses"
                 ));

@@ -45,8 +45,8 @@ pub struct MigrationProgress {
     pub deploy: Vec<String>,
     /// An override file that pins the images that ran on Docker by digest. Only the migration's own deploy uses it.
     pub digests: Option<PathBuf>,
-    /// The time at which the application had stopped on Docker, in milliseconds since the epoch. The final copy starts
-    /// afterwards, so it may miss any later change. Release 0.3.0 did not record this time.
+    /// The time at which the application had stopped on Docker, in milliseconds since the epoch. Changes to Docker's
+    /// directories after this time may be missing from the cluster. Release 0.3.0 did not record this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped_at_ms: Option<u64>,
     /// The directories, by [`DataDir::location`], that the rollback of a failed migration does not overwrite, because
@@ -124,7 +124,7 @@ impl MigrationPhase {
     }
 
     /// Whether the cluster may have data that Docker lacks.
-    pub fn cluster_may_be_ahead(self) -> bool {
+    pub fn cluster_may_have_newer_data(self) -> bool {
         matches!(self, Self::Starting | Self::Moved | Self::Leaving | Self::CopyingBack)
     }
 }

@@ -22,8 +22,9 @@ const BACKUP_DIR_PREFIX: &str = ".clusterctl-saved-";
 pub struct ChangeProtection {
     since_ms: Option<u64>,
     excluded: Vec<PathBuf>,
-    /// The device, inode number and modification time of unchanged files with several hard links. The copy itself
-    /// advances their change time when it handles the first link.
+    /// The device, inode number and modification time of unchanged files with several hard links. When the copy
+    /// replaces one link, the file's ctime advances, so without this record its other links would look changed by the
+    /// user.
     unchanged_links: BTreeSet<(u64, u64, i64, i64)>,
     /// Directories that may have been renamed into place, which does not update the change times of their files.
     renamed_dirs: BTreeSet<PathBuf>,
@@ -36,12 +37,12 @@ impl ChangeProtection {
     }
 
     /// Whether `path` is an excluded file or one of its ancestors.
-    pub(super) fn covers_excluded(&self, path: &Path) -> bool {
+    pub(super) fn contains_excluded(&self, path: &Path) -> bool {
         self.excluded.iter().any(|file| file.starts_with(path))
     }
 
     /// Returns whether this entry has changed. It must be called for each entry before the copy modifies it.
-    pub(super) fn observe(&mut self, path: &Path, metadata: &Metadata) -> bool {
+    pub(super) fn record_and_check_change(&mut self, path: &Path, metadata: &Metadata) -> bool {
         let Some(since_ms) = self.since_ms else { return false };
         if path.ancestors().any(|dir| self.renamed_dirs.contains(dir)) {
             return true;
@@ -70,7 +71,7 @@ impl ChangeProtection {
         let mut pending = vec![path.to_owned()];
         while let Some(path) = pending.pop() {
             let metadata = fs::symlink_metadata(&path)?;
-            if self.observe(&path, &metadata) {
+            if self.record_and_check_change(&path, &metadata) {
                 return Ok(true);
             }
             if metadata.is_dir() {

@@ -76,7 +76,7 @@ pub fn restored_spec(service: &Value, preserved: &[&AnonymousVolume], node_id: &
 /// Returns the node that a restored service must be pinned to. The Swarm scheduler ignores local volumes, so it could
 /// start a new task on any node with an empty volume. Returns `None` if the service's constraints already select its
 /// nodes.
-pub fn data_node<'a>(member: &'a ApplicationMember, dirs: &[DataDir]) -> Option<&'a str> {
+pub fn node_to_pin<'a>(member: &'a ApplicationMember, dirs: &[DataDir]) -> Option<&'a str> {
     let (spec, task) = (&member.json["Spec"], &member.json["Spec"]["TaskTemplate"]);
     let has_data = json_array(&task["ContainerSpec"]["Mounts"]).iter().any(|mount| {
         let suffix = format!("/{}/_data", json_str(&mount["Source"]));

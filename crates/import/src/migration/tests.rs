@@ -25,21 +25,22 @@ fn parse_stack(dir: &Path, files: &[&str]) -> Stack {
     let source =
         |text: &&str| ComposeSource { name: "compose.yaml".into(), text: (*text).to_owned() };
     let sources: Vec<ComposeSource> = files.iter().map(source).collect();
-    let load_context = LoadContext { variables: &|_| None, read_file: &|_| Err("no file".into()) };
+    let load_context =
+        LoadContext { lookup_variable: &|_| None, read_file: &|_| Err("no file".into()) };
     let root = load(&sources, &load_context).unwrap().root;
     let context = StackContext {
         name: "shop",
         dir,
-        variables: &|_| None,
+        lookup_variable: &|_| None,
         profiles: &[],
-        builds: false,
-        volumes: &BTreeSet::new(),
-        services: &[],
-        prunes: false,
+        builds_images: false,
+        existing_volumes: &BTreeSet::new(),
+        deployed_services: &[],
+        prunes_services: false,
         allows_writable_secrets: true,
     };
     let volumes = &stack::writable_dir_volumes(&root, &context);
-    stack::read(&root, &StackContext { volumes, ..context }).unwrap()
+    stack::read(&root, &StackContext { existing_volumes: volumes, ..context }).unwrap()
 }
 
 fn application(kind: ApplicationKind, members: Vec<(&str, Value, Vec<Value>)>) -> Application {
@@ -100,7 +101,7 @@ fn plan(
     choices: &[(&str, &str)],
 ) -> Result<(Stack, Vec<PlannedVolume>), Error> {
     let (instances, workers) = (&list_instances(application, env), &workers());
-    let host = env.sole_host();
+    let host = env.only_possible_host();
     let overrides_file =
         compute_overrides(&parse_stack(dir, &[file]), instances, host.as_ref(), workers)?
             .to_compose_file("added");
@@ -396,7 +397,7 @@ fn unpinned_service_returns_to_its_data_node() {
         let service = json!({ "Spec": { "Mode": { "Replicated": {} }, "TaskTemplate": template } });
         let tasks = nodes.iter().map(|(node, state)| task(node, state, "db:1", &mounts)).collect();
         let stack = application(ApplicationKind::Stack, vec![("db", service, tasks)]);
-        specs::data_node(&stack.members[0], &dirs).map(str::to_owned)
+        specs::node_to_pin(&stack.members[0], &dirs).map(str::to_owned)
     };
     let on_b = [("A", "shutdown"), ("B", "running")];
     assert_eq!(pinned_node("rows", &[], &on_b).as_deref(), Some("B"));

@@ -128,6 +128,7 @@ fn plan_volume(
     };
     let reason = format!("volume {name} has its data");
     let node = first.host.require_worker(input.workers, &reason)?.to_owned();
+    // `per` sets how many parts the volume has: `node` gives one for each node, and `all` gives one for all tasks.
     if spec.per.is_empty() && candidates.len() > 1 {
         // The containers shared one directory on Docker, so all tasks share one part (node-local instance) of the
         // volume.

@@ -71,7 +71,7 @@ impl MigrationContext<'_> {
         })
     }
 
-    pub fn report(&mut self, line: impl AsRef<str>) {
+    pub fn print_progress(&mut self, line: impl AsRef<str>) {
         self.frontend.progress(line.as_ref());
     }
 

@@ -92,8 +92,8 @@ pub async fn finish_interrupted_stop(
     progress: &MigrationProgress,
 ) -> Result<(), Error> {
     if !progress.kind.is_swarm() {
-        // Docker does not report which containers it is stopping, so stop all of them. Ignore errors, because starting
-        // them may still succeed.
+        // Docker does not report which containers it is stopping, so stop all of them. Errors are ignored, because the
+        // rollback may still be able to start the containers afterwards.
         let _ = stop(ctx, progress).await;
         return Ok(());
     }
@@ -127,7 +127,7 @@ pub async fn running_members<'a>(
         return Ok(names);
     }
     for member in &progress.members {
-        let container = ctx.docker.find(&api_path(false, member, "/json")).await?;
+        let container = ctx.docker.get_optional(&api_path(false, member, "/json")).await?;
         names.extend(container.filter(specs::is_container_active).map(|_| member.name.as_str()));
     }
     Ok(names)
@@ -199,7 +199,7 @@ fn pinned_node<'a>(
     progress: &MigrationProgress,
     member: &'a ApplicationMember,
 ) -> Option<&'a str> {
-    specs::data_node(member, &progress.folders).filter(|_| ctx.info["Swarm"]["Nodes"] != 1)
+    specs::node_to_pin(member, &progress.folders).filter(|_| ctx.info["Swarm"]["Nodes"] != 1)
 }
 
 /// Waits until each service that had a running task before the migration has one again.
@@ -212,14 +212,14 @@ pub async fn await_running(
     }
     for volume in anonymous_volumes(progress) {
         let (name, target) = (&volume.name, &volume.target);
-        ctx.report(format!(
+        ctx.print_progress(format!(
             "notice: to keep its data at {target}, a service now names the volume {name}"
         ));
     }
     for member in &progress.members {
         if let Some(node) = pinned_node(ctx, progress, member) {
             let name = &member.name;
-            ctx.report(format!(
+            ctx.print_progress(format!(
                 "notice: to keep its data, {name} now has the constraint node.id=={node}"
             ));
         }
@@ -249,7 +249,7 @@ pub async fn ensure_members_exist(
     let is_service = progress.kind.is_swarm();
     for member in &progress.members {
         let path = api_path(is_service, member, if is_service { "" } else { "/json" });
-        if ctx.docker.find(&path).await?.is_none() {
+        if ctx.docker.get_optional(&path).await?.is_none() {
             let message =
                 format!("{} was removed from Docker, so there is no way back", member.name);
             return Err(Error::refused(message).hint(
@@ -379,7 +379,7 @@ async fn retain_anonymous_volume(
     volume: &AnonymousVolume,
 ) -> Result<(), Error> {
     let name = placeholder_name(volume);
-    if ctx.docker.find(&format!("/containers/{name}/json")).await?.is_some() {
+    if ctx.docker.get_optional(&format!("/containers/{name}/json")).await?.is_some() {
         return Ok(());
     }
     // Check that the volume exists, or Docker would create an empty volume with this name.

@@ -16,9 +16,9 @@ use crate::engine::DockerClient;
 /// Prints the progress and the result of a migration.
 pub trait ProgressReporter {
     fn progress(&mut self, line: &str);
-    fn error(&mut self, error: &Error);
+    fn print_error(&mut self, error: &Error);
     /// Prints a line to standard output.
-    fn result(&mut self, line: &str) -> Result<(), Error>;
+    fn print_result(&mut self, line: &str) -> Result<(), Error>;
 }
 
 /// The operations that a migration shares with other commands.
@@ -50,7 +50,7 @@ pub trait ClusterView {
     fn volumes(&self) -> &[Volume];
     fn file(&self, kind: FileKind, name: &str) -> Option<&StoredFile>;
     /// Whether the cluster has an object of this kind with this name.
-    fn has(&self, kind: ExternalKind, name: &str) -> bool;
+    fn has_object(&self, kind: ExternalKind, name: &str) -> bool;
     /// Parses the files that these `stack deploy` arguments refer to. Volumes of an earlier attempt are ignored, and
     /// the directories next to the files are treated as imported volumes.
     fn read_stack(&self, args: &[String]) -> Result<Stack, Error>;

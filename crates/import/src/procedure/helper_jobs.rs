@@ -32,7 +32,7 @@ const FINISHED_JOB_TTL_MS: u64 = 60_000;
 /// eligible.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A job's container exits with this code if no command is run in it for a minute.
-const EXIT_CODE_UNUSED: i32 = 124;
+const EXIT_CODE_IDLE_TIMEOUT: i32 = 124;
 
 /// Returns a short identifier for an application, which is safe inside other names regardless of the name's length and
 /// characters.
@@ -192,8 +192,9 @@ async fn run_checks(
     Ok(changed_dirs)
 }
 
-/// Converts a local timestamp to an age, because the worker's clock may differ from the local clock. Call this only
-/// after the container has started, because any later delay shortens the period that is checked.
+/// Converts a local timestamp to an age, because the worker's clock may differ from the local clock. The helper
+/// subtracts the age from its own current time, so any delay before it runs would hide the earliest changes. Call this
+/// only after the container has started.
 fn age_argument(since_ms: u64) -> String {
     unix_ms(SystemTime::now()).saturating_sub(since_ms).to_string()
 }
@@ -234,16 +235,18 @@ async fn run_mirror_jobs(
         })?;
         let (location, mut lines) = (dir.location(), output.lines());
         let summary = lines.next().unwrap_or_default();
-        ctx.report(format!("volume {} is copied to {location}: {summary}", dir.volume));
+        ctx.print_progress(format!("volume {} is copied to {location}: {summary}", dir.volume));
         let backup_dirs: Vec<&str> = lines.collect();
         for path in &backup_dirs {
-            ctx.report(format!(
+            ctx.print_progress(format!(
                 "warning: files that were changed after the move are saved in {location}/{path}; take what you \
                  need, and remove that folder"
             ));
         }
         if backup_dirs.len() >= MAX_PRINTED_PATHS {
-            ctx.report(format!("warning: {location} may have more folders with saved files"));
+            ctx.print_progress(format!(
+                "warning: {location} may have more folders with saved files"
+            ));
         }
     }
     Ok(())
@@ -273,8 +276,8 @@ fn helper_task(ctx: &MigrationContext<'_>, dir: &DataDir, with_volume: bool) -> 
     }
 }
 
-/// Removes earlier jobs, starts one job and returns its ID. Jobs are started one at a time, because an unused job exits
-/// after a minute.
+/// Removes earlier jobs, starts one job and returns its ID. Jobs are started one at a time, because a job that waited
+/// for its turn would exit after a minute without a command.
 async fn start_single_job(
     ctx: &mut MigrationContext<'_>,
     error_context: String,
@@ -343,7 +346,7 @@ fn job_spec(
 /// Whether the task's container was started. It may already have exited unused while another node or job was still
 /// pulling its image.
 fn has_started(task: &pb::Task) -> bool {
-    task.is(ObservedState::Running) || task.exit_code == Some(EXIT_CODE_UNUSED)
+    task.is(ObservedState::Running) || task.exit_code == Some(EXIT_CODE_IDLE_TIMEOUT)
 }
 
 async fn await_start(ctx: &mut MigrationContext<'_>, service: &str) -> Result<(), Error> {

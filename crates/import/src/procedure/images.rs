@@ -19,7 +19,7 @@ use tokio::net::unix::pipe;
 use super::context::{BoundedPoller, MigrationContext};
 use super::plan::MigrationPlan;
 use crate::Application;
-use crate::digests::{RepoDigest, is_public, repo_digest};
+use crate::digests::{RepoDigest, is_in_public_registry, repo_digest};
 use crate::engine::percent_encode;
 use crate::migration::overrides::{ComposeOverrides, ServiceOverride, container_spec};
 use crate::migration::progress::StateFile as _;
@@ -38,7 +38,7 @@ pub struct ImageSources {
 }
 
 pub async fn inspect(ctx: &MigrationContext<'_>, image: &str) -> Result<Option<Value>, Error> {
-    Ok(ctx.docker.find(&format!("/images/{}/json", percent_encode(image))).await?)
+    Ok(ctx.docker.get_optional(&format!("/images/{}/json", percent_encode(image))).await?)
 }
 
 pub async fn resolve_sources(
@@ -98,7 +98,7 @@ async fn is_in_registry(
     name: &str,
     digest: &str,
 ) -> Result<bool, Error> {
-    if is_public(&ctx.docker, name, digest).await {
+    if is_in_public_registry(&ctx.docker, name, digest).await {
         return Ok(true);
     }
     let request = ResolveImageRequest { image: name.to_owned(), credentials: None };
@@ -113,16 +113,18 @@ pub async fn load_unpublished(
 ) -> Result<(), Error> {
     let mut copies = ctx.read_copied_objects()?;
     for (name, id) in &plan.unpublished {
-        let loaded = common_digest(ctx, name).await?.map(|digest| (id.clone(), digest));
+        let loaded = digest_on_all_workers(ctx, name).await?.map(|digest| (id.clone(), digest));
         if loaded.is_some() && loaded.as_ref() == copies.images.get(name) {
             continue;
         }
         let sent = stream_image(ctx, name).await;
         sent.map_err(|error| Error { message: format!("image {name}: {error}"), ..error })?;
-        ctx.report(format!("image {name} is loaded on the workers that are ready; deploys do not ask a registry for this name"));
-        if let Some(digest) = common_digest(ctx, name).await? {
+        ctx.print_progress(format!("image {name} is loaded on the workers that are ready; deploys do not ask a registry for this name"));
+        if let Some(digest) = digest_on_all_workers(ctx, name).await? {
             if loaded.is_some_and(|(_, previous)| previous != digest) {
-                ctx.report(format!("notice: on the workers, {name} was another image until now"));
+                ctx.print_progress(format!(
+                    "notice: on the workers, {name} was another image until now"
+                ));
             }
             copies.images.insert(name.clone(), (id.clone(), digest));
             copies.write(&ctx.app_dir)?;
@@ -132,7 +134,7 @@ pub async fn load_unpublished(
 }
 
 /// Returns the digest of an image name, if all workers that respond report the same digest.
-async fn common_digest(
+async fn digest_on_all_workers(
     ctx: &mut MigrationContext<'_>,
     name: &str,
 ) -> Result<Option<String>, Error> {
@@ -209,8 +211,8 @@ pub async fn load_helper(ctx: &mut MigrationContext<'_>, dirs: &[DataDir]) -> Re
     Ok(())
 }
 
-/// Removes the helper image. A worker rejects the removal until it has cleaned up the last container. After a timeout,
-/// the image remains until the worker's disk is full.
+/// Removes the helper image. A worker rejects the removal until it has cleaned up the last container, so the request is
+/// retried. If the retries time out, the image stays on the worker until the worker needs the disk space.
 pub async fn unload_helper(ctx: &mut MigrationContext<'_>, dirs: &[DataDir]) {
     let poller = BoundedPoller::new(HELPER_REMOVAL_TIMEOUT);
     for node in nodes_of(dirs) {

@@ -23,15 +23,15 @@ pub async fn run(
     let mut progress = match progress {
         None => Box::pin(prepare(ctx)).await?,
         Some(progress) if progress.phase == MigrationPhase::Moved => {
-            ctx.report(format!("{} has moved already", ctx.name));
+            ctx.print_progress(format!("{} has moved already", ctx.name));
             ensure_stopped_on_docker(ctx, &progress).await?;
             ensure_stack_exists(ctx, &progress).await?;
             print_next_steps(ctx, &progress);
-            return ctx.frontend.result(ctx.name);
+            return ctx.frontend.print_result(ctx.name);
         }
         Some(progress) => {
             ensure_resumable(ctx, &progress).await?;
-            ctx.report(format!("resuming the move of {}", ctx.name));
+            ctx.print_progress(format!("resuming the move of {}", ctx.name));
             progress
         }
     };
@@ -46,8 +46,8 @@ pub async fn run(
         }
         Err(error) if matches!(error.exit, Exit::Interrupted(_)) => Err(error),
         Err(error) => {
-            ctx.frontend.error(&error);
-            ctx.report(format!("the move failed, so {} goes back to Docker", ctx.name));
+            ctx.frontend.print_error(&error);
+            ctx.print_progress(format!("the move failed, so {} goes back to Docker", ctx.name));
             Box::pin(rollback::roll_back(ctx, progress, false)).await?;
             let message = format!("{} did not move, and runs on Docker again", ctx.name);
             let hint = "correct what failed above, and repeat the command";
@@ -87,7 +87,8 @@ async fn ensure_resumable(
             Err(Error::refused(message)
                 .hint(format!("`{back_command}` ends this move; then start a new one")))
         }
-        // This check also detects a container that Compose has recreated, because it has a new ID.
+        // This check also detects a container that Compose has recreated. The new container has another ID, so it
+        // counts as an unrelated writer.
         _ => docker::ensure_no_other_writers(ctx, &progress.members, &progress.folders).await,
     }
 }
@@ -110,7 +111,7 @@ async fn prepare(ctx: &mut MigrationContext<'_>) -> Result<MigrationProgress, Er
     helper_jobs::remove_jobs(ctx).await?;
     objects::remove_secret_reader(ctx).await?;
     let plan = Box::pin(preflight::build_plan(ctx)).await?;
-    plan.notices.iter().for_each(|notice| ctx.report(format!("notice: {notice}")));
+    plan.notices.iter().for_each(|notice| ctx.print_progress(format!("notice: {notice}")));
     let prepared = Box::pin(copy_objects_and_data(ctx, &plan)).await;
     // Check the plan again, because the copy may have taken hours.
     let plan = match prepared {
@@ -118,7 +119,7 @@ async fn prepare(ctx: &mut MigrationContext<'_>) -> Result<MigrationProgress, Er
         Err(error) => Err(error),
     };
     let plan =
-        plan.inspect_err(|_| ctx.report(format!("{} runs on Docker as before", ctx.name)))?;
+        plan.inspect_err(|_| ctx.print_progress(format!("{} runs on Docker as before", ctx.name)))?;
     let mut progress = MigrationProgress {
         phase: MigrationPhase::Stopping,
         cluster: ctx.cluster_id.clone(),
@@ -142,14 +143,14 @@ async fn copy_objects_and_data(
     ctx: &mut MigrationContext<'_>,
     plan: &MigrationPlan,
 ) -> Result<(), Error> {
-    ctx.report("step 1 of 5: secrets");
+    ctx.print_progress("step 1 of 5: secrets");
     Box::pin(objects::copy_missing_secrets(ctx, plan)).await?;
-    ctx.report("step 2 of 5: configs, networks and images");
+    ctx.print_progress("step 2 of 5: configs, networks and images");
     objects::copy_missing_configs(ctx, plan).await?;
     objects::create_missing_networks(ctx, plan).await?;
     Box::pin(images::load_unpublished(ctx, plan)).await?;
     Box::pin(helper_jobs::dry_run_services(ctx, plan)).await?;
-    ctx.report(format!("step 3 of 5: data, while {} runs on Docker", ctx.name));
+    ctx.print_progress(format!("step 3 of 5: data, while {} runs on Docker", ctx.name));
     Box::pin(volumes::run_initial_copy(ctx, plan)).await
 }
 
@@ -159,14 +160,17 @@ async fn cut_over(
     progress: &mut MigrationProgress,
 ) -> Result<(), Error> {
     if progress.phase == MigrationPhase::Stopping {
-        ctx.report(format!("step 4 of 5: stopping {} on Docker", ctx.name));
+        ctx.print_progress(format!("step 4 of 5: stopping {} on Docker", ctx.name));
         let started = Instant::now();
         docker::stop(ctx, progress).await?;
-        ctx.report(format!("it has stopped, after {}", format_elapsed(started)));
+        ctx.print_progress(format!("it has stopped, after {}", format_elapsed(started)));
         progress.stopped_at_ms = Some(unix_ms(SystemTime::now()));
         ctx.enter_phase(progress, MigrationPhase::Finishing)?;
     }
-    ctx.report(format!("step 5 of 5: the rest of the data, and starting {} here", ctx.name));
+    ctx.print_progress(format!(
+        "step 5 of 5: the rest of the data, and starting {} here",
+        ctx.name
+    ));
     if progress.phase == MigrationPhase::Finishing {
         volumes::run_final_sync(ctx, &progress.folders).await?;
         ctx.enter_phase(progress, MigrationPhase::Starting)?;
@@ -181,10 +185,10 @@ async fn cut_over(
 fn print_next_steps(ctx: &mut MigrationContext<'_>, progress: &MigrationProgress) {
     let name = ctx.name;
     let deploy = shell_join(progress.deploy.iter().map(String::as_str));
-    ctx.report(format!(
+    ctx.print_progress(format!(
         "{name} runs in the cluster. On Docker it is stopped, and its old data is still there."
     ));
-    ctx.report(format!("  see it:     clusterctl stack ps {name}"));
-    ctx.report(format!("  change it:  clusterctl stack deploy {deploy}"));
-    ctx.report(format!("  go back:    {}", ctx.command_with_flag("--back")));
+    ctx.print_progress(format!("  see it:     clusterctl stack ps {name}"));
+    ctx.print_progress(format!("  change it:  clusterctl stack deploy {deploy}"));
+    ctx.print_progress(format!("  go back:    {}", ctx.command_with_flag("--back")));
 }

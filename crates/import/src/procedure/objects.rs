@@ -52,7 +52,7 @@ fn external_objects(
             .externals
             .iter()
             .any(|external| external.kind == kind && external.name == object.name)
-            && plan.cluster.has(kind, &object.name) == exists_in_cluster
+            && plan.cluster.has_object(kind, &object.name) == exists_in_cluster
     };
     objects_of_kind(&plan.application, kind).iter().filter(is_selected).collect()
 }
@@ -65,7 +65,10 @@ pub async fn ensure_copyable(
 ) -> Result<(), Error> {
     let is_absent = |name: &&String| {
         let files = [FileKind::Secret, FileKind::Config].map(ExternalKind::File);
-        files.into_iter().chain([ExternalKind::Volume]).all(|kind| !plan.cluster.has(kind, name))
+        files
+            .into_iter()
+            .chain([ExternalKind::Volume])
+            .all(|kind| !plan.cluster.has_object(kind, name))
     };
     if let Some(name) = ctx.options.use_existing.iter().find(is_absent) {
         let message =
@@ -145,7 +148,7 @@ async fn copy_secrets(
     ctx: &mut MigrationContext<'_>,
     secrets: &[&DockerObject],
 ) -> Result<(), Error> {
-    let container = start_reader(ctx, secrets).await?;
+    let container = start_secret_reader(ctx, secrets).await?;
     for (index, secret) in secrets.iter().enumerate() {
         let result =
             tokio::time::timeout(ctx.wait_timeout(), read_secret(ctx, &container, index)).await;
@@ -162,7 +165,7 @@ fn reader_service_name(ctx: &MigrationContext<'_>) -> String {
 }
 
 /// Starts the service that mounts the secrets, and returns the ID of its container.
-async fn start_reader(
+async fn start_secret_reader(
     ctx: &MigrationContext<'_>,
     secrets: &[&DockerObject],
 ) -> Result<String, Error> {
@@ -286,7 +289,7 @@ async fn create_in_cluster(
         .create_file(request)
         .await
         .map_err(|error| with_object_context(kind, object, error))?;
-    ctx.report(format!("{} {} is copied", kind.name(), object.name));
+    ctx.print_progress(format!("{} {} is copied", kind.name(), object.name));
     Ok(())
 }
 
@@ -323,14 +326,14 @@ pub async fn create_missing_networks(
         .stack
         .networks
         .iter()
-        .filter(|declared| !plan.cluster.has(ExternalKind::Network, &declared.name));
+        .filter(|declared| !plan.cluster.has_object(ExternalKind::Network, &declared.name));
     let externals =
         external_objects(plan, ExternalKind::Network, false).into_iter().map(to_request);
     for request in stack_networks.cloned().chain(externals) {
         let name = request.name.clone();
         let created = ctx.client.create_network(request).await;
         created.map_err(|error| Error { message: format!("network {name}: {error}"), ..error })?;
-        ctx.report(format!("network {name} is created"));
+        ctx.print_progress(format!("network {name} is created"));
     }
     Ok(())
 }

@@ -29,7 +29,7 @@ pub async fn build_plan(ctx: &mut MigrationContext<'_>) -> Result<MigrationPlan,
     let application = review_application(ctx).await?;
     let cluster = ctx.frontend.read_cluster(&mut ctx.client).await?;
     let mut choices: BTreeMap<String, String> = ctx.options.data_from.iter().cloned().collect();
-    let is_volume = |name: &&String| cluster.has(ExternalKind::Volume, name);
+    let is_volume = |name: &&String| cluster.has_object(ExternalKind::Volume, name);
     let existing = ctx.options.use_existing.iter().filter(is_volume);
     choices.extend(existing.map(|name| (name.clone(), NO_SOURCE.to_owned())));
     let mut notices = check_findings(&application, &choices)?;
@@ -48,7 +48,8 @@ pub async fn build_plan(ctx: &mut MigrationContext<'_>) -> Result<MigrationPlan,
 
     let mut deploy_args = stack_deploy_args(&application)?;
     let base_stack = cluster.read_stack(&deploy_args)?;
-    let overrides = compute_overrides(&base_stack, &instances, env.sole_host().as_ref(), &workers)?;
+    let overrides =
+        compute_overrides(&base_stack, &instances, env.only_possible_host().as_ref(), &workers)?;
     notices.extend(overrides.notices());
     let comment = "What Docker did without being told. Give this file to each deploy, or merge it into yours.";
     deploy_args.extend(compose_file_args(
@@ -90,7 +91,8 @@ pub async fn build_plan(ctx: &mut MigrationContext<'_>) -> Result<MigrationPlan,
     Ok(plan)
 }
 
-/// Builds the plan again, and fails if it needs anything that the `earlier` plan has not copied.
+/// Builds the plan again, and fails if the new plan needs an image or data that was not copied under the `earlier`
+/// plan.
 pub async fn revalidate_plan(
     ctx: &mut MigrationContext<'_>,
     earlier: &MigrationPlan,
@@ -164,12 +166,14 @@ async fn inspect_environment(
         return Ok(env);
     }
     env.nodes = json_array(&ctx.docker.get("/nodes").await?).to_vec();
-    for task in application.members.iter().flat_map(instances::representative_tasks) {
+    for task in application.members.iter().flat_map(instances::tasks_locating_data) {
         let (id, image) =
             (instances::task_container_id(task), json_str(&task["Spec"]["ContainerSpec"]["Image"]));
         if task["NodeID"] == ctx.info["Swarm"]["NodeID"] {
-            let inspected =
-                ctx.docker.find(&format!("/containers/{}/json", percent_encode(id))).await?;
+            let inspected = ctx
+                .docker
+                .get_optional(&format!("/containers/{}/json", percent_encode(id)))
+                .await?;
             env.containers.extend(inspected.map(|json| (id.to_owned(), json)));
         }
         if !env.images.contains_key(image) {

@@ -28,13 +28,13 @@ pub async fn run(
             return Err(Error::refused(message)
                 .hint("run this in the folder where you ran --go, or give the same --dir"));
         }
-        ctx.report(format!(
+        ctx.print_progress(format!(
             "{name} is not in the cluster, and {dir} knows of no move: nothing to do"
         ));
-        return ctx.frontend.result(name);
+        return ctx.frontend.print_result(name);
     };
     Box::pin(roll_back(ctx, progress, ctx.options.keep_old_data)).await?;
-    ctx.frontend.result(ctx.name)
+    ctx.frontend.print_result(ctx.name)
 }
 
 fn is_in_stack(service: &cluster_pb::types::v1::Service, stack: &str) -> bool {
@@ -49,7 +49,7 @@ pub async fn roll_back(
     let (name, started) = (ctx.name, Instant::now());
     let result = Box::pin(run_steps(ctx, &mut progress, keep_old_data)).await;
     if result.is_err() && progress.phase != MigrationPhase::Moved {
-        ctx.report(format!(
+        ctx.print_progress(format!(
             "{name} is not back on Docker yet; `{}` resumes the rollback",
             ctx.command_with_flag("--back")
         ));
@@ -59,7 +59,10 @@ pub async fn roll_back(
     MigrationProgress::remove(&ctx.app_dir)?;
     let running = docker::await_running(ctx, &progress).await;
     if running.is_ok() {
-        ctx.report(format!("{name} runs on Docker again, after {}", format_elapsed(started)));
+        ctx.print_progress(format!(
+            "{name} runs on Docker again, after {}",
+            format_elapsed(started)
+        ));
     }
     Box::pin(images::unload_helper(ctx, &progress.folders)).await;
     running
@@ -71,21 +74,22 @@ async fn run_steps(
     keep_old_data: bool,
 ) -> Result<(), Error> {
     let name = ctx.name;
-    let needs_copy =
-        progress.phase.cluster_may_be_ahead() && !keep_old_data && !progress.folders.is_empty();
+    let needs_copy = progress.phase.cluster_may_have_newer_data()
+        && !keep_old_data
+        && !progress.folders.is_empty();
     if needs_copy {
-        // A migration by release 0.3.0 falls back to the progress file's mtime. Record it now, because the next phase
-        // rewrites the file.
+        // Release 0.3.0 did not record the stop time, so the progress file's mtime is used in its place. Record that
+        // time now, because the next phase rewrites the file and changes its mtime.
         progress.stopped_at_ms = Some(progress.stop_time_ms(&ctx.app_dir)?);
     }
     let since_ms = progress.stopped_at_ms.filter(|_| !ctx.options.overwrite_changes);
     helper_jobs::remove_jobs(ctx).await?;
     let changed =
         Box::pin(run_preflight_checks(ctx, progress, keep_old_data, needs_copy, since_ms)).await?;
-    protect_changes(ctx, progress, changed)?;
+    guard_changed_dirs(ctx, progress, changed)?;
     let dirs = progress.dirs_to_copy_back();
-    if progress.phase.cluster_may_be_ahead() {
-        ctx.report(format!("step 1 of 3: stopping {name} here"));
+    if progress.phase.cluster_may_have_newer_data() {
+        ctx.print_progress(format!("step 1 of 3: stopping {name} here"));
         if progress.phase != MigrationPhase::CopyingBack {
             // Services may have been added to the stack since the migration.
             let services = ctx.client.all_services(false).await?;
@@ -107,7 +111,7 @@ async fn run_steps(
         .await?;
     }
     if needs_copy {
-        ctx.report("step 2 of 3: copying what was written here into Docker's folders");
+        ctx.print_progress("step 2 of 3: copying what was written here into Docker's folders");
         ctx.enter_phase(progress, MigrationPhase::CopyingBack)?;
         Box::pin(volumes::copy_back(ctx, &dirs, since_ms)).await?;
     }
@@ -115,17 +119,22 @@ async fn run_steps(
         docker::finish_interrupted_stop(ctx, progress).await?;
     }
     if progress.phase != MigrationPhase::Restoring {
-        volumes::mark_replaceable(ctx, &dirs, needs_copy || !progress.phase.cluster_may_be_ahead())
-            .await?;
+        volumes::mark_replaceable(
+            ctx,
+            &dirs,
+            needs_copy || !progress.phase.cluster_may_have_newer_data(),
+        )
+        .await?;
         ctx.enter_phase(progress, MigrationPhase::Restoring)?;
     }
-    ctx.report(format!("step 3 of 3: starting {name} on Docker"));
+    ctx.print_progress(format!("step 3 of 3: starting {name} on Docker"));
     docker::restore(ctx, progress).await
 }
 
-/// Makes `--back` fail instead of overwriting changed files. The rollback of a failed `--go` must not leave the
-/// application stopped, so it skips their directories instead, and the volumes keep the cluster's data.
-fn protect_changes(
+/// Handles the Docker directories in which files were changed after the migration. `--back` fails instead of
+/// overwriting them. The automatic rollback of a failed `--go` must not leave the application stopped, so it skips
+/// these directories instead, and the cluster's data stays in the volumes.
+fn guard_changed_dirs(
     ctx: &mut MigrationContext<'_>,
     progress: &mut MigrationProgress,
     changed: Vec<ChangedDir>,
@@ -140,7 +149,7 @@ fn protect_changes(
         )));
     }
     for ChangedDir { location: place, lines } in changed {
-        ctx.report(format!(
+        ctx.print_progress(format!(
             "warning: {place} does not get the cluster's data, because files in it were changed during the move: {}",
             lines.join(", ")
         ));
@@ -167,7 +176,7 @@ async fn remove_dependents(
             if is_in_stack(&service, stack) && is_in_group(name_of(&service)) {
                 let request = RemoveServiceRequest { service: service.id.clone(), version: None };
                 ctx.client.remove_service(request).await?;
-                ctx.report(format!("service {} is removed", name_of(&service)));
+                ctx.print_progress(format!("service {} is removed", name_of(&service)));
             }
         }
         helper_jobs::await_tasks_stopped(ctx, is_in_group).await?;

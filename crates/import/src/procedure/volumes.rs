@@ -22,7 +22,8 @@ use crate::migration::IMPORT_LABEL;
 use crate::migration::progress::{CopiedObjects, MigrationProgress, StateFile as _};
 use crate::migration::volume_plan::{DataDir, NO_SOURCE, PlannedVolume};
 
-/// The timeout is long because volumes may be large, and a failed copy is reported without waiting for it.
+/// Timeout for copying volumes, which may be large. A long timeout does not delay errors, because a failed copy is
+/// detected by polling and reported at once.
 const COPY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 const KEEP_OLD_DATA_HINT: &str = "--keep-old-data goes back without what was written here";
 
@@ -118,7 +119,7 @@ pub async fn run_initial_copy(
         let name = &planned.name;
         if action == VolumeAction::Replace {
             ctx.client.remove_volume(RemoveVolumeRequest { name: name.clone() }).await?;
-            ctx.report(format!("volume {name} of an earlier attempt is removed"));
+            ctx.print_progress(format!("volume {name} of an earlier attempt is removed"));
         }
         // From now on the volume may receive data that is never copied back to Docker, so it must not be replaced.
         let mut copies = ctx.read_copied_objects()?;
@@ -130,7 +131,7 @@ pub async fn run_initial_copy(
             created
                 .map_err(|error| Error { message: format!("volume {name}: {error}"), ..error })?;
         }
-        ctx.report(match &planned.source {
+        ctx.print_progress(match &planned.source {
             Some(dir) => format!("volume {name}: copying {}", dir.location()),
             None if action == VolumeAction::Reuse => format!("volume {name} is used as it is"),
             None => format!("volume {name} begins empty"),
@@ -164,7 +165,7 @@ pub async fn run_final_sync(ctx: &mut MigrationContext<'_>, dirs: &[DataDir]) ->
         }
     }
     await_copies(ctx, dirs, |_, part| !part.incoming).await?;
-    ctx.report(format!("the data is complete, after {}", format_elapsed(started)));
+    ctx.print_progress(format!("the data is complete, after {}", format_elapsed(started)));
     Ok(())
 }
 
@@ -268,7 +269,7 @@ pub async fn report_uncopied_volumes(
         let is_used_by_app = volume.services.iter().any(|user| progress.services.contains(user));
         if is_cluster_managed && is_used_by_app && dirs.iter().all(|dir| dir.volume != volume.name)
         {
-            ctx.report(format!(
+            ctx.print_progress(format!(
                 "notice: volume {} keeps data that Docker does not get",
                 volume.name
             ));
@@ -288,7 +289,7 @@ pub async fn copy_back(
     for dir in dirs {
         let (_, part) = find_imported_part(&volumes, dir)?;
         if part.node != dir.node || !part.moves_to.is_empty() {
-            ctx.report(format!("volume {} returns to {}", dir.volume, dir.node));
+            ctx.print_progress(format!("volume {} returns to {}", dir.volume, dir.node));
             let (volume, part, node) = (dir.volume.clone(), part.name.clone(), dir.node.clone());
             ctx.client.move_volume(MoveVolumeRequest { volume, part, node }).await?;
         }
@@ -308,11 +309,13 @@ pub async fn mark_replaceable(
         let name = &volume.name;
         if docker_has_all_data && volume.parts.len() == 1 {
             copies.spare_volumes.insert(name.clone(), volume.created_at_ms);
-            ctx.report(format!(
+            ctx.print_progress(format!(
                 "volume {name} has nothing that Docker lacks; the next --go replaces it"
             ));
         } else {
-            ctx.report(format!("notice: volume {name} keeps data that Docker does not get"));
+            ctx.print_progress(format!(
+                "notice: volume {name} keeps data that Docker does not get"
+            ));
         }
     }
     copies.write(&ctx.app_dir)

@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
 
 use crate::DockerSnapshot;
-use crate::digests::is_public;
+use crate::digests::is_in_public_registry;
 use crate::engine::{DockerEndpoint, DockerReader, EngineError};
 
 #[test]
@@ -91,8 +91,8 @@ async fn registry_lookup_uses_digest_instead_of_tag() {
         "/distribution/postgres:17@sha256:aa/json": {"Descriptor": {"digest": "sha256:aa"}},
     });
     let docker = serve(dir.path(), responses).await;
-    assert!(is_public(&docker, "postgres:17", "sha256:aa").await);
-    assert!(!is_public(&docker, "postgres:17", "sha256:bb").await);
+    assert!(is_in_public_registry(&docker, "postgres:17", "sha256:aa").await);
+    assert!(!is_in_public_registry(&docker, "postgres:17", "sha256:bb").await);
 }
 
 #[tokio::test]

@@ -30,7 +30,8 @@ impl AccessLogEntry<'_> {
         write_escaped(out, "\",\"route\":\"", self.route_host);
         write_escaped(out, "", self.route_path);
         write_escaped(out, "\",\"method\":\"", self.method);
-        // Redact the hook key wherever the hook path occurs, because a mistyped URL contains the key too.
+        // A deploy hook's URL contains its secret key. Redact everything after `HOOK_PATH`, wherever it occurs in the
+        // path, because a mistyped URL contains the key too.
         match self.path.contains(HOOK_PATH).then(|| self.path.split_once(HOOK_PATH)).flatten() {
             Some((start, _)) => {
                 write_escaped(out, "\",\"path\":\"", start);

@@ -1,4 +1,4 @@
-//! Reads the access log lines of one host. The reader runs with more privileges than the writer.
+//! Reads the access log lines of one virtual host. The reader runs with more privileges than the writer.
 //!
 //! The log directory belongs to the ingress user, so its content is untrusted: links, pipes and devices are rejected,
 //! and only well-formed log lines are returned.

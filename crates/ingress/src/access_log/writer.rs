@@ -35,8 +35,8 @@ struct WriterState {
 
 #[derive(Default)]
 struct LineQueue {
-    lines: Vec<u8>,
-    dropped: u64,
+    buffer: Vec<u8>,
+    dropped_lines: u64,
 }
 
 impl AccessLogWriter {
@@ -53,12 +53,12 @@ impl AccessLogWriter {
 
     pub fn write(&self, entry: &AccessLogEntry<'_>) {
         let mut queue = lock(&self.log.queue);
-        let is_first = queue.lines.is_empty();
+        let is_first = queue.buffer.is_empty();
         // The timestamp is taken under the lock, so lines are in chronological order.
-        if queue.lines.len() >= MAX_QUEUED_BYTES
-            || entry.write_json(&mut queue.lines, SystemTime::now()).is_err()
+        if queue.buffer.len() >= MAX_QUEUED_BYTES
+            || entry.write_json(&mut queue.buffer, SystemTime::now()).is_err()
         {
-            queue.dropped += 1;
+            queue.dropped_lines += 1;
         }
         drop(queue);
         if is_first {
@@ -90,7 +90,8 @@ fn flush_loop(log: &Weak<WriterState>) {
 impl WriterState {
     fn flush(&self) {
         let mut is_failing = lock(&self.is_failing);
-        let LineQueue { lines, dropped } = std::mem::take(&mut *lock(&self.queue));
+        let LineQueue { buffer: lines, dropped_lines: dropped } =
+            std::mem::take(&mut *lock(&self.queue));
         if dropped > 0 {
             tracing::warn!(dropped, "dropped access log lines because the disk is too slow");
         }

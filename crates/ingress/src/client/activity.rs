@@ -11,7 +11,7 @@ use crate::lock;
 #[derive(Clone, Copy)]
 pub enum ClientTimeout {
     /// The request head did not arrive in time.
-    Head,
+    RequestHead,
     /// The connection was idle between requests.
     Idle,
     /// A request made no progress, typically because the client is not reading the response.
@@ -119,7 +119,7 @@ impl ConnectionActivity {
         lock(&self.0).has_received_request
     }
 
-    pub fn is_busy(&self) -> bool {
+    pub fn has_active_requests(&self) -> bool {
         lock(&self.0).active_requests > 0
     }
 
@@ -130,7 +130,8 @@ impl ConnectionActivity {
     ) -> (Instant, ClientTimeout) {
         let state = lock(&self.0);
         if state.active_requests > 0 || state.is_write_blocked {
-            // Requests have their own timers, which produce an error page. The connection timer must fire later.
+            // Each request has its own timer, which produces an error page. The margin makes the connection timer fire
+            // later, so that the client receives that page instead of a closed connection.
             let timeout = if state.idle_timeout.is_zero() {
                 limits.request_idle_timeout
             } else {
@@ -142,7 +143,7 @@ impl ConnectionActivity {
             );
         }
         match (state.head_started_at, shutdown_since) {
-            (Some(since), _) => (since + limits.head_timeout, ClientTimeout::Head),
+            (Some(since), _) => (since + limits.head_timeout, ClientTimeout::RequestHead),
             (None, Some(since)) => (
                 since.max(state.last_progress_at) + limits.shutdown_idle_timeout,
                 ClientTimeout::Idle,

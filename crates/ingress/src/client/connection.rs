@@ -34,7 +34,7 @@ pub async fn serve(shared: Arc<Shared>, socket: TcpStream, scheme: Scheme) {
         peer_header: request::headers::address_value(accepted.peer.ip()),
         original_source: accepted.original_source,
         server_name: accepted.server_name,
-        identity: accepted.identity,
+        tls_identity: accepted.identity,
         activity: ConnectionActivity::new(),
         tunnel: Mutex::default(),
         shared,
@@ -88,7 +88,7 @@ async fn serve_http1(
         Ok(Ok(())) => {}
         Ok(Err(error)) if error.is_parse() => {
             client.activity.mark_unread_input();
-            parse_error::log(
+            parse_error::log_rejected_request(
                 client,
                 &head,
                 parse_error::status(&error),
@@ -101,11 +101,16 @@ async fn serve_http1(
         }
         // Abort the connection, because an orderly close could make a truncated response look complete.
         Ok(Err(_)) | Err(ClientTimeout::Stalled) => return None,
-        Err(ClientTimeout::Head) if has_partial_request => {
-            parse_error::log(client, &head, StatusCode::REQUEST_TIMEOUT, "client-silent");
+        Err(ClientTimeout::RequestHead) if has_partial_request => {
+            parse_error::log_rejected_request(
+                client,
+                &head,
+                StatusCode::REQUEST_TIMEOUT,
+                "client-silent",
+            );
             timeout(linger, stream.write_all(HEAD_TIMEOUT_RESPONSE)).await.ok()?.ok()?;
         }
-        Err(ClientTimeout::Head | ClientTimeout::Idle) => {}
+        Err(ClientTimeout::RequestHead | ClientTimeout::Idle) => {}
     }
     Some((stream, parts.read_buf))
 }

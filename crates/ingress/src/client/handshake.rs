@@ -46,12 +46,13 @@ pub async fn accept(
     let table = shared.table();
     let original_source = shared.local_tasks_address.filter(|source| {
         *source == peer.ip()
-            // A task that is a trusted proxy by its original source address must remain trusted.
-            && !table.trusts(*source)
-            // A task must not gain the permissions of another interface, such as a VPN, by connecting to that address.
+            // Do not rewrite a source that is listed as a trusted proxy, because it would lose that trust.
+            && !table.is_trusted_proxy(*source)
+            // The source is rewritten to the address that the task connected to. Allow only the node's address, or a
+            // task could pose as another interface, such as a VPN, and gain its permissions.
             && socket.local_addr().is_ok_and(|local| Some(canonical_address(local).ip()) == table.config.node_address)
     });
-    let has_proxy_header = table.config.proxy_protocol && table.trusts(peer.ip());
+    let has_proxy_header = table.config.proxy_protocol && table.is_trusted_proxy(peer.ip());
     drop(table);
     if has_proxy_header {
         peer = read_proxy_header(&mut socket, &mut read_ahead, peer).await?;
@@ -114,7 +115,7 @@ async fn accept_tls(
     let mut start = LazyConfigAcceptor::new(Acceptor::default(), stream).await.ok()?;
     let identity = match start.client_hello().server_name() {
         Some(name) => {
-            host::parse(name).and_then(|host| shared.table().identity(&host.name).cloned())
+            host::parse(name).and_then(|host| shared.table().tls_identity(&host.name).cloned())
         }
         None => {
             let local = canonical_address(start.io.stream.local_addr().ok()?);

@@ -56,11 +56,11 @@ pub async fn serve(client: &Arc<ClientConnection>, mut stream: Box<dyn ByteStrea
         pinned.connection.graceful_shutdown()
     })
     .await;
-    if matches!(result, Err(ClientTimeout::Head | ClientTimeout::Idle)) {
+    if matches!(result, Err(ClientTimeout::RequestHead | ClientTimeout::Idle)) {
         // GOAWAY informs the client that a request which races with the close was not processed.
         server.connection.graceful_shutdown();
         let shutdown = timeout(client.shared.limits.linger_timeout, &mut server).await;
-        if shutdown.is_err() && client.activity.is_busy() {
+        if shutdown.is_err() && client.activity.has_active_requests() {
             let _ = drive_connection(client, Pin::new(&mut server), |_| {}).await;
         }
     }
@@ -100,8 +100,8 @@ impl Http2Server<'_> {
     fn spawn_request(&self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
         // git uses HTTP/2 only over TLS, and does not retry a request whose reset arrives together with GOAWAY.
         if downgrade::needs_http1(&request)
-            && self.client.identity.is_some()
-            && !self.client.shared.is_retiring()
+            && self.client.tls_identity.is_some()
+            && !self.client.shared.is_shutting_down()
         {
             return respond.send_reset(Reason::HTTP_1_1_REQUIRED);
         }

@@ -40,9 +40,14 @@ pub fn response(error: &hyper::Error, head: &[u8]) -> String {
 
 /// Logs and counts a rejected request. `head` is the captured prefix of the request. If it has no `Host` header, the
 /// log line is attributed to the TLS server name.
-pub fn log(client: &ClientConnection, head: &[u8], status: StatusCode, reason: &str) {
-    client.shared.unrouted.record(status.as_u16());
-    let Some(log) = &client.shared.log else { return };
+pub fn log_rejected_request(
+    client: &ClientConnection,
+    head: &[u8],
+    status: StatusCode,
+    reason: &str,
+) {
+    client.shared.unrouted_counters.record(status.as_u16());
+    let Some(log) = &client.shared.access_log_writer else { return };
     let head = String::from_utf8_lossy(head);
     let mut lines = head.trim_start().lines().take_while(|line| !line.is_empty());
     // Accept only a request line: any other text could be part of a header or a body, and so contain a secret.
@@ -58,7 +63,7 @@ pub fn log(client: &ClientConnection, head: &[u8], status: StatusCode, reason: &
     let authority = authority.map_or(client.server_name.as_str(), |(_, value)| value.trim());
     let table = client.shared.table();
     let entry = host::parse(authority)
-        .and_then(|host| table.routes(&host.name, client.identity.is_none()).first());
+        .and_then(|host| table.routes(&host.name, client.tls_identity.is_none()).first());
     log.write(&AccessLogEntry {
         host: authority,
         route_host: entry.map_or("", |entry| &entry.route.host),

@@ -76,7 +76,7 @@ impl<S: ByteStream> AsyncWrite for ReplayStream<S> {
 pub struct MonitoredStream {
     stream: Box<dyn ByteStream>,
     client: Arc<ClientConnection>,
-    is_blocked: bool,
+    is_write_blocked: bool,
     head_prefix: Vec<u8>,
     /// Whether all earlier responses had been written when the current request head started.
     was_flushed: bool,
@@ -90,7 +90,7 @@ impl MonitoredStream {
         Self {
             stream,
             client,
-            is_blocked: false,
+            is_write_blocked: false,
             head_prefix: Vec::new(),
             was_flushed: true,
             has_discarded_error_response: false,
@@ -109,7 +109,7 @@ impl MonitoredStream {
             ReadPhase::ContinuedHead => {}
             ReadPhase::StartOfHead => {
                 self.head_prefix.clear();
-                self.was_flushed = !self.is_blocked;
+                self.was_flushed = !self.is_write_blocked;
             }
         }
         let free_space = HEAD_PREFIX_BYTES - self.head_prefix.len();
@@ -126,9 +126,9 @@ impl MonitoredStream {
     }
 
     fn record_write<T>(&mut self, written: Poll<T>) -> Poll<T> {
-        if self.is_blocked != written.is_pending() {
-            self.is_blocked = written.is_pending();
-            self.client.activity.set_write_blocked(self.is_blocked);
+        if self.is_write_blocked != written.is_pending() {
+            self.is_write_blocked = written.is_pending();
+            self.client.activity.set_write_blocked(self.is_write_blocked);
         }
         written
     }

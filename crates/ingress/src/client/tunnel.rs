@@ -19,7 +19,7 @@ const MIN_READ_BYTES: usize = 2 * 1024;
 const MAX_READ_BYTES: usize = 64 * 1024;
 
 pub struct UpgradeTunnel {
-    pub task: Box<dyn ByteStream>,
+    pub task_stream: Box<dyn ByteStream>,
     /// Bytes that the task sent directly after its response head.
     pub read_ahead: Bytes,
     pub lease: TaskLease,
@@ -32,24 +32,24 @@ impl UpgradeTunnel {
         let mut upstream = TunnelHalf::new(read_ahead);
         let mut downstream = TunnelHalf::new(std::mem::take(&mut self.read_ahead));
         let mut idle_timeout = IdleTimeout::new(self.idle_timeout);
-        let mut drained = self.lease.drained();
+        let mut drained = self.lease.wait_for_drain();
         let linger = self.record.client.shared.limits.linger_timeout;
         let reason = poll_fn(|cx| {
-            let before = upstream.bytes + downstream.bytes;
-            let sent = upstream.poll(cx, &mut client, &mut self.task);
-            let received = downstream.poll(cx, &mut self.task, &mut client);
+            let before = upstream.bytes_copied + downstream.bytes_copied;
+            let sent = upstream.poll(cx, &mut client, &mut self.task_stream);
+            let received = downstream.poll(cx, &mut self.task_stream, &mut client);
             match (sent, received) {
                 // Wait for both directions, because a peer may half-close its side and keep reading.
                 (Poll::Ready(Ok(())), Poll::Ready(Ok(()))) => return Poll::Ready(None),
                 (Poll::Ready(Err(_)), _) | (_, Poll::Ready(Err(_))) => return Poll::Ready(None),
                 _ => {}
             }
-            if upstream.bytes + downstream.bytes > before {
+            if upstream.bytes_copied + downstream.bytes_copied > before {
                 idle_timeout.record_activity(Instant::now());
             }
             if downstream.is_closed && idle_timeout.duration() > linger {
-                // The task has closed its side. Shorten the timeout, so that a client that never closes does not stay
-                // for an hour.
+                // The task has closed its side. Shorten the timeout, so that a client that never closes does not hold
+                // the tunnel for the full idle timeout (one hour by default).
                 idle_timeout = IdleTimeout::new(linger);
             }
             if drained.as_mut().poll(cx).is_ready() {
@@ -59,7 +59,7 @@ impl UpgradeTunnel {
         })
         .await;
         self.record.reason = reason;
-        self.record.bytes = downstream.bytes;
+        self.record.response_bytes = downstream.bytes_copied;
     }
 }
 
@@ -68,7 +68,7 @@ struct TunnelHalf {
     buffer: BytesMut,
     /// The read size grows with the traffic, so that mostly idle WebSockets keep small buffers.
     read_size: usize,
-    bytes: u64,
+    bytes_copied: u64,
     has_reached_eof: bool,
     is_closed: bool,
 }
@@ -79,7 +79,7 @@ impl TunnelHalf {
         Self {
             buffer,
             read_size: MIN_READ_BYTES,
-            bytes: 0,
+            bytes_copied: 0,
             has_reached_eof: false,
             is_closed: false,
         }
@@ -98,7 +98,7 @@ impl TunnelHalf {
                     return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
                 }
                 self.buffer.advance(count);
-                self.bytes += count as u64;
+                self.bytes_copied += count as u64;
             } else if self.has_reached_eof {
                 ready!(Pin::new(&mut *to).poll_shutdown(cx))?;
                 self.is_closed = true;

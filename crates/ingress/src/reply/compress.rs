@@ -12,10 +12,11 @@ use hyper::body::Frame;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{AbortReason, FramePoll, TaskBody};
-use crate::request::headers::{has_item, items, media_type};
+use crate::request::headers::{has_item, list_items, media_type};
 
 /// Maximum number of concurrent compressors, each using up to 1 MiB. Further responses are sent uncompressed.
 pub const MAX_COMPRESSORS: usize = 32;
+/// Bodies up to this size are sent uncompressed.
 const SMALL_BODY_BYTES: u64 = 1024;
 /// Input bytes after which a compressor yields to other connections.
 const YIELD_AFTER_BYTES: usize = 256 * 1024;
@@ -44,7 +45,7 @@ impl BodyCompressor {
     /// Chooses an encoding by the weights in `Accept-Encoding`. zstd wins a tie because it is cheaper.
     pub fn negotiate(request: &HeaderMap) -> Option<ContentEncoding> {
         let weight = |name: &str| {
-            items(request, &header::ACCEPT_ENCODING).find_map(|item| {
+            list_items(request, &header::ACCEPT_ENCODING).find_map(|item| {
                 let item = str::from_utf8(item).ok()?;
                 let (coding, weight) = item.split_once(';').unwrap_or((item, "q=1"));
                 let weight =
@@ -128,7 +129,7 @@ impl BodyCompressor {
             }
             match task_body.poll_frame(cx)?.map(|frame| frame.map(Frame::into_data)) {
                 Poll::Ready(Some(Ok(chunk))) => {
-                    encoder.input().write_all(&chunk).map_err(failed)?;
+                    encoder.writer().write_all(&chunk).map_err(failed)?;
                     self.has_unflushed = true;
                     self.bytes_since_yield += chunk.len();
                 }
@@ -140,7 +141,7 @@ impl BodyCompressor {
                 }
                 // Flush while the task has no more data, so that data already received is not delayed.
                 Poll::Pending if std::mem::take(&mut self.has_unflushed) => {
-                    encoder.input().flush().map_err(failed)?;
+                    encoder.writer().flush().map_err(failed)?;
                 }
                 Poll::Pending => return Poll::Pending,
             }
@@ -154,7 +155,7 @@ impl BodyCompressor {
 }
 
 impl StreamEncoder {
-    fn input(&mut self) -> &mut dyn Write {
+    fn writer(&mut self) -> &mut dyn Write {
         match self {
             Self::Gzip(encoder) => encoder,
             Self::Zstd(encoder) => encoder,

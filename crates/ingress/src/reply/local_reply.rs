@@ -63,7 +63,7 @@ impl LocalReply {
         self
     }
 
-    pub fn document(status: StatusCode, media_type: &'static str, text: String) -> Self {
+    pub fn with_body(status: StatusCode, media_type: &'static str, text: String) -> Self {
         Self::new(status, None, text)
             .with_header(header::CONTENT_TYPE, HeaderValue::from_static(media_type))
     }
@@ -104,7 +104,7 @@ impl LocalReply {
         )
     }
 
-    pub fn not_allowed(client_ip: IpAddr) -> Self {
+    pub fn address_forbidden(client_ip: IpAddr) -> Self {
         let text = format!("Your address, {client_ip}, is not among those that this route allows.");
         Self::error(StatusCode::FORBIDDEN, "not-allowed", text)
     }
@@ -117,7 +117,7 @@ impl LocalReply {
         Self::error(StatusCode::FORBIDDEN, "hook-in-clear", text)
     }
 
-    pub fn no_hook() -> Self {
+    pub fn unknown_hook_key() -> Self {
         let text = "No deploy hook of this host has that key.\n\
                     Operator: `clusterctl service hook SERVICE --rotate` prints a new address.";
         Self::error(StatusCode::NOT_FOUND, "no-hook", text)
@@ -130,7 +130,7 @@ impl LocalReply {
         Self::error(StatusCode::NOT_FOUND, "no-route", text)
     }
 
-    pub fn no_challenge() -> Self {
+    pub fn unknown_acme_token() -> Self {
         Self::error(StatusCode::NOT_FOUND, "no-challenge", "No certificate order has this token.")
     }
 
@@ -234,7 +234,7 @@ impl LocalReply {
     pub fn into_response(self, mut record: RequestRecord, is_grpc: bool) -> Response<ResponseBody> {
         let ReplyContent { mut status, reason, mut text, mut headers } = *self.0;
         (record.status, record.reason) = (status.as_u16(), reason);
-        if let Some(entry) = &record.entry {
+        if let Some(entry) = &record.matched_route {
             // Without the route's CORS headers, browsers hide the response from the requesting script.
             headers::apply_rules(&mut headers, &entry.response_headers);
         }
@@ -250,7 +250,7 @@ impl LocalReply {
                 // The operator's message is sent verbatim.
                 text.push('\n');
             } else {
-                let node = &record.client.shared.node;
+                let node = &record.client.shared.node_name;
                 let separator = if node.is_empty() { "" } else { " on " };
                 text = format!("{status}\n\n{text}\n\ningress{separator}{node}: {reason}\n");
             }

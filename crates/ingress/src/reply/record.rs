@@ -24,11 +24,11 @@ pub struct RequestRecord {
     pub client_ip: IpAddr,
     pub authority: Option<HeaderValue>,
     /// Any route of the requested host. It attributes the log line to the host even if no route matches the path.
-    pub host_entry: Option<Arc<RouteEntry>>,
-    pub entry: Option<Arc<RouteEntry>>,
+    pub any_host_route: Option<Arc<RouteEntry>>,
+    pub matched_route: Option<Arc<RouteEntry>>,
     pub task: Option<Arc<TaskEndpoint>>,
     pub status: u16,
-    pub bytes: u64,
+    pub response_bytes: u64,
     pub reason: Option<&'static str>,
     /// Whether the host is paused. Its 503 responses are not counted, because alert rules would treat them as failures.
     pub is_paused: bool,
@@ -44,11 +44,11 @@ impl RequestRecord {
             uri: head.uri.clone(),
             client_ip: client.peer.ip(),
             authority: None,
-            host_entry: None,
-            entry: None,
+            any_host_route: None,
+            matched_route: None,
             task: None,
             status: CLIENT_CLOSED,
-            bytes: 0,
+            response_bytes: 0,
             reason: None,
             is_paused: false,
             client,
@@ -64,20 +64,22 @@ impl Drop for RequestRecord {
     fn drop(&mut self) {
         let now = Instant::now();
         self.client.activity.end_request(now);
-        let (shared, entry) = (&self.client.shared, self.entry.as_deref());
+        let (shared, entry) = (&self.client.shared, self.matched_route.as_deref());
         if !self.is_paused {
-            entry.map_or(&shared.unrouted, |entry| &entry.requests).record(self.status);
+            entry
+                .map_or(&shared.unrouted_counters, |entry| &entry.status_counters)
+                .record(self.status);
         }
-        let Some(log) = &shared.log else { return };
+        let Some(log) = &shared.access_log_writer else { return };
         let has_disconnected = self.status == CLIENT_CLOSED && self.reason.is_none();
         log.write(&AccessLogEntry {
             host: self.authority.as_ref().and_then(|value| value.to_str().ok()).unwrap_or_default(),
-            route_host: self.host_entry.as_ref().map_or("", |matched| &matched.route.host),
+            route_host: self.any_host_route.as_ref().map_or("", |matched| &matched.route.host),
             route_path: entry.map_or("", |matched| &matched.route.path),
             method: self.method.as_str(),
             path: self.uri.path(),
             status: self.status,
-            bytes: self.bytes,
+            bytes: self.response_bytes,
             duration: now - self.started_at,
             client_ip: self.client_ip,
             service: entry.map_or("", |matched| &matched.service_name),

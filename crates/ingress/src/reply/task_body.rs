@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{AbortReason, FramePoll, IdleTimeout, local_reply};
 use crate::task::{InFlightGuard, ReplayableUpload, TaskConnection, TaskLease};
 
-const TASK_LEFT_REASON: &str = "task-left";
+const TASK_REMOVED_REASON: &str = "task-left";
 
 pub struct TaskBody {
     pub body: Incoming,
@@ -20,7 +20,7 @@ pub struct TaskBody {
     pub upload: Option<ReplayableUpload>,
     pub idle_timeout: IdleTimeout,
     /// Completes when the drain period of a removed task is over. Set only for event streams.
-    pub drained: Option<BoxFuture<'static, ()>>,
+    pub drain_deadline: Option<BoxFuture<'static, ()>>,
     pub is_grpc: bool,
     pub has_ended: bool,
     /// Time for which the connection stays in the pool after the response.
@@ -34,8 +34,8 @@ impl TaskBody {
         if self.has_ended {
             return Poll::Ready(None);
         }
-        if self.drained.take_if(|drained| drained.as_mut().poll(cx).is_ready()).is_some() {
-            return Poll::Ready(Some(Err(AbortReason(TASK_LEFT_REASON))));
+        if self.drain_deadline.take_if(|drained| drained.as_mut().poll(cx).is_ready()).is_some() {
+            return Poll::Ready(Some(Err(AbortReason(TASK_REMOVED_REASON))));
         }
         let mut poll = |cx: &mut Context<'_>| Pin::new(&mut self.body).poll_frame(cx);
         let polled = match &mut self.connection {
@@ -69,7 +69,7 @@ impl TaskBody {
         } else if self.is_grpc {
             Some(Some(local_reply::grpc_status(local_reply::GRPC_UNAVAILABLE, &reason.to_string())))
         } else {
-            (reason.0 == TASK_LEFT_REASON).then_some(None)
+            (reason.0 == TASK_REMOVED_REASON).then_some(None)
         }
     }
 }

@@ -26,14 +26,14 @@ pub enum AuthOutcome {
     Accepted,
     Rejected,
     /// Too many password checks are queued.
-    Busy,
+    QueueFull,
 }
 
 pub struct BasicAuthenticator {
     /// Cached verification results. The key is a digest of hash, user and password, so a changed hash takes effect
     /// immediately.
     cache: Mutex<HashMap<[u8; 32], (bool, Instant)>>,
-    queue: Semaphore,
+    queue_permits: Semaphore,
     /// Allows one hash computation at a time, so that brute-force attempts use at most one core.
     hash_permit: Arc<Semaphore>,
 }
@@ -41,7 +41,11 @@ pub struct BasicAuthenticator {
 impl Default for BasicAuthenticator {
     fn default() -> Self {
         let hash_permit = Arc::new(Semaphore::new(1));
-        Self { cache: Mutex::default(), queue: Semaphore::new(MAX_QUEUED_CHECKS), hash_permit }
+        Self {
+            cache: Mutex::default(),
+            queue_permits: Semaphore::new(MAX_QUEUED_CHECKS),
+            hash_permit,
+        }
     }
 }
 
@@ -59,7 +63,7 @@ impl BasicAuthenticator {
         match self.verify(&user, password, hash).await {
             Some(true) if matching_user.is_some() => AuthOutcome::Accepted,
             Some(_) => AuthOutcome::Rejected,
-            None => AuthOutcome::Busy,
+            None => AuthOutcome::QueueFull,
         }
     }
 
@@ -70,7 +74,7 @@ impl BasicAuthenticator {
         if let Some(result) = self.cached_result(&key) {
             return Some(result);
         }
-        let _queued = self.queue.try_acquire().ok()?;
+        let _queued = self.queue_permits.try_acquire().ok()?;
         let permit = self.hash_permit.clone().acquire_owned().await.ok()?;
         // Check the cache again, because a browser sends many concurrent requests with the same password.
         if let Some(result) = self.cached_result(&key) {

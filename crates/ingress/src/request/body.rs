@@ -33,10 +33,10 @@ impl RequestBody {
     }
 
     /// Returns the declared length. The result is valid only before the body is read.
-    pub fn length(&self) -> Option<u64> {
+    pub fn content_length(&self) -> Option<u64> {
         match self {
             Self::Http1(body) => body.size_hint().exact(),
-            Self::Http2(body) => body.length,
+            Self::Http2(body) => body.content_length,
         }
     }
 

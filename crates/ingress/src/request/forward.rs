@@ -53,7 +53,7 @@ pub fn offered_upgrade(head: &Parts) -> Option<&HeaderValue> {
         let item = item.to_ascii_lowercase();
         [&b"h2"[..], b"http/", b"tls/"].iter().any(|prefix| item.starts_with(prefix))
     };
-    let has_http = headers::items(&head.headers, &header::UPGRADE).any(is_http);
+    let has_http = headers::list_items(&head.headers, &header::UPGRADE).any(is_http);
     (head.version == Version::HTTP_11 && !has_http).then_some(protocol)
 }
 
@@ -82,7 +82,7 @@ pub async fn forward(
     let is_switch = parts.status == StatusCode::SWITCHING_PROTOCOLS;
     let switched_to = is_switch.then(|| parts.headers.get(header::UPGRADE).cloned()).flatten();
     if parts.headers.contains_key(header::TRANSFER_ENCODING) {
-        let mut codings = headers::items(&parts.headers, &header::TRANSFER_ENCODING);
+        let mut codings = headers::list_items(&parts.headers, &header::TRANSFER_ENCODING);
         if codings.any(|coding| !coding.eq_ignore_ascii_case(b"chunked") && coding != b"identity") {
             // The proxy offered no other transfer coding, and cannot signal one to the client.
             let cause = "its transfer encoding is not `chunked`";
@@ -97,14 +97,14 @@ pub async fn forward(
         headers::normalize_content_length(&mut parts.headers, parts.status);
     } else if outgoing.upload.as_ref().is_some_and(|upload| !upload.has_ended()) {
         // hyper closes the connection if the response ends before the request body. Announce the close, or the client
-        // would lose its next request.
+        // would send its next request on the closing connection.
         parts.headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     // A task's HTTP/1.0 response must not close the client's connection. hyper downgrades the version for HTTP/1.0
     // clients.
     parts.version = Version::HTTP_11;
-    if route.sticky && !outgoing.sticky_cookies.contains(&lease.task.cookie) {
-        set_sticky_cookie(&mut parts.headers, admitted, lease.task.cookie);
+    if route.sticky && !outgoing.sticky_cookies.contains(&lease.task.sticky_cookie) {
+        set_sticky_cookie(&mut parts.headers, admitted, lease.task.sticky_cookie);
     }
     headers::apply_rules(&mut parts.headers, &entry.response_headers);
 
@@ -115,11 +115,17 @@ pub async fn forward(
         };
         parts.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         parts.headers.insert(header::UPGRADE, switched_to.unwrap_or(offered));
-        header_case::restore(&parts.headers, &mut parts.extensions);
+        header_case::use_conventional_case(&parts.headers, &mut parts.extensions);
         let (task, read_ahead) =
             connection.into_stream().ok_or_else(|| LocalReply::task_closed(&entry.service_name))?;
         let idle_timeout = timeout.unwrap_or(limits.tunnel_idle_timeout);
-        let tunnel = move |record| UpgradeTunnel { task, read_ahead, lease, idle_timeout, record };
+        let tunnel = move |record| UpgradeTunnel {
+            task_stream: task,
+            read_ahead,
+            lease,
+            idle_timeout,
+            record,
+        };
         return Ok(ForwardedResponse(Response::from_parts(
             parts,
             ResponsePayload::Tunnel(Box::new(tunnel)),
@@ -129,14 +135,18 @@ pub async fn forward(
         headers::media_type(&parts.headers).eq_ignore_ascii_case(b"text/event-stream");
     let compressor = encoding.filter(|_| !is_event_stream && !is_grpc).and_then(|encoding| {
         let has_body = outgoing.method != Method::HEAD && !body.is_end_stream();
-        BodyCompressor::start(&client.shared.compressors, encoding.filter(|_| has_body), &mut parts)
+        BodyCompressor::start(
+            &client.shared.compressor_permits,
+            encoding.filter(|_| has_body),
+            &mut parts,
+        )
     });
     let task_body = Box::new(TaskBody {
         body,
         connection: Some(task_connection),
         upload: outgoing.upload,
         idle_timeout: idle,
-        drained: is_event_stream.then(|| lease.drained()),
+        drain_deadline: is_event_stream.then(|| lease.wait_for_drain()),
         _in_flight: (!is_event_stream).then_some(in_flight),
         is_grpc: is_grpc && headers::is_grpc(&parts.headers),
         has_ended: false,
@@ -166,7 +176,7 @@ fn rewrite_request(
     let had_length = fields.contains_key(header::CONTENT_LENGTH);
     headers::remove_hop_by_hop(&mut fields);
     headers::remove_spoofed(&mut fields, client_info.is_behind_proxy);
-    headers::join(&mut fields, &header::COOKIE, b"; ");
+    headers::join_lines(&mut fields, &header::COOKIE, b"; ");
     let expects_continue = fields.remove(header::EXPECT).is_some_and(|value| {
         value.as_bytes().eq_ignore_ascii_case(b"100-continue")
             && head.version > Version::HTTP_10
@@ -180,7 +190,7 @@ fn rewrite_request(
     headers::add_forwarding(&mut fields, client, *client_info, authority, *port);
 
     let mut target = head.uri.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/"));
-    let is_stripped = route.strip && entry.prefix.segments > 0;
+    let is_stripped = route.strip && entry.prefix.segment_count > 0;
     // `http://host?query` has no path.
     if is_stripped || !target.as_str().starts_with('/') {
         let mut path = head.uri.path();
@@ -188,7 +198,7 @@ fn rewrite_request(
             path = RequestPath::parse(path)
                 .map_err(LocalReply::bad_request)?
                 .strip_route_prefix(&entry.prefix);
-            headers::add_prefix(&mut fields, &route.path);
+            headers::add_forwarded_prefix(&mut fields, &route.path);
         }
         let text =
             head.uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
@@ -206,7 +216,7 @@ fn rewrite_request(
     });
 
     // Derive the framing from the body that hyper will actually read, never from the client's headers.
-    match body.length() {
+    match body.content_length() {
         Some(0)
             if !had_length
                 && !matches!(head.method, Method::POST | Method::PUT | Method::PATCH) =>

@@ -39,7 +39,7 @@ static CASE_MAP_EXTENSIONS: LazyLock<Extensions> = LazyLock::new(|| {
 });
 
 /// Makes hyper write the conventional case if the message has an `Upgrade` or `SOAPAction` header.
-pub fn restore(headers: &HeaderMap, extensions: &mut Extensions) {
+pub fn use_conventional_case(headers: &HeaderMap, extensions: &mut Extensions) {
     if headers.keys().any(|name| matches!(name.as_str(), "upgrade" | "soapaction")) {
         extensions.extend(CASE_MAP_EXTENSIONS.clone());
     }

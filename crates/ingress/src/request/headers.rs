@@ -34,21 +34,21 @@ impl ClientInfo {
         headers: &HeaderMap,
     ) -> Self {
         let mut address = client.peer.ip();
-        let mut is_secure = client.identity.is_some();
+        let mut is_secure = client.tls_identity.is_some();
         let original_source = client.original_source;
         // Trusting a proxy on this host does not make the host's tasks trusted.
-        let is_behind_proxy = original_source.is_none() && table.trusts(address);
+        let is_behind_proxy = original_source.is_none() && table.is_trusted_proxy(address);
         if is_behind_proxy {
-            // Each proxy appends its peer's address. Entries before the last untrusted address are client-supplied, so
-            // stop there.
-            for hop in items(headers, &FORWARDED_FOR).rev() {
+            // Each proxy appends its peer's address, so walk the list from the end. The first untrusted address is the
+            // client. Earlier entries came from that client and may be forged.
+            for hop in list_items(headers, &FORWARDED_FOR).rev() {
                 let Some(hop) = parse_address(hop) else { break };
                 address = hop;
-                if !table.trusts(hop) {
+                if !table.is_trusted_proxy(hop) {
                     break;
                 }
             }
-            let proto = items(headers, &FORWARDED_PROTO).next();
+            let proto = list_items(headers, &FORWARDED_PROTO).next();
             // Traefik sends `wss` for WebSockets.
             is_secure |= proto.is_some_and(|proto| {
                 proto.eq_ignore_ascii_case(b"https") || proto.eq_ignore_ascii_case(b"wss")
@@ -70,7 +70,7 @@ pub fn address_value(address: IpAddr) -> HeaderValue {
 }
 
 /// Returns the items of a comma-separated list header, across all its field lines.
-pub fn items<'a>(
+pub fn list_items<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
 ) -> impl DoubleEndedIterator<Item = &'a [u8]> + use<'a> {
@@ -80,7 +80,7 @@ pub fn items<'a>(
 }
 
 pub fn has_item(headers: &HeaderMap, name: &HeaderName, item: &str) -> bool {
-    items(headers, name).any(|value| value.eq_ignore_ascii_case(item.as_bytes()))
+    list_items(headers, name).any(|value| value.eq_ignore_ascii_case(item.as_bytes()))
 }
 
 /// Returns the content type without its parameters.
@@ -96,7 +96,7 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
 
 /// Removes the hop-by-hop headers (RFC 9110, section 7.6.1).
 pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let named = items(headers, &header::CONNECTION)
+    let named = list_items(headers, &header::CONNECTION)
         .filter(|item| !item.eq_ignore_ascii_case(b"keep-alive"))
         .filter_map(|item| HeaderName::from_bytes(item).ok());
     for name in named.collect::<Vec<_>>() {
@@ -151,7 +151,7 @@ pub fn add_forwarding(
         if client_info.is_secure { ("https", "443") } else { ("http", "80") };
     headers.append(&FORWARDED_FOR, client.peer_header.clone());
     if client_info.is_behind_proxy {
-        join(headers, &FORWARDED_FOR, b", ");
+        join_lines(headers, &FORWARDED_FOR, b", ");
     }
     headers.entry(&FORWARDED_PROTO).or_insert(HeaderValue::from_static(proto));
     headers.entry(&FORWARDED_HOST).or_insert_with(|| host.clone());
@@ -167,15 +167,15 @@ pub fn add_forwarding(
 }
 
 /// Appends `prefix` to `X-Forwarded-Prefix`, after any prefix that a trusted proxy has already stripped.
-pub fn add_prefix(headers: &mut HeaderMap, prefix: &str) {
+pub fn add_forwarded_prefix(headers: &mut HeaderMap, prefix: &str) {
     if let Ok(prefix) = HeaderValue::try_from(prefix) {
         headers.append(&FORWARDED_PREFIX, prefix);
-        join(headers, &FORWARDED_PREFIX, b"");
+        join_lines(headers, &FORWARDED_PREFIX, b"");
     }
 }
 
 /// Joins the field lines of a header into one line, for applications that read only a single line.
-pub fn join(headers: &mut HeaderMap, name: &HeaderName, separator: &[u8]) {
+pub fn join_lines(headers: &mut HeaderMap, name: &HeaderName, separator: &[u8]) {
     if headers.get_all(name).iter().nth(1).is_some()
         && let Entry::Occupied(mut lines) = headers.entry(name)
     {

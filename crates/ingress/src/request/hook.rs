@@ -35,13 +35,13 @@ pub async fn handle(
             .is_some_and(|digest| digest.as_bytes().ct_eq(key_digest.as_bytes()).into())
     };
     let matching: Vec<_> = routes.iter().filter(key_matches).collect();
-    let Some(&entry) = matching.first() else { return LocalReply::no_hook() };
-    record.entry = Some(entry.clone());
+    let Some(&entry) = matching.first() else { return LocalReply::unknown_hook_key() };
+    record.matched_route = Some(entry.clone());
     if !client_info.is_secure && matching.iter().all(|entry| entry.route.tls == TlsMode::Required) {
         return LocalReply::hook_without_tls(&entry.service_name);
     }
     if !matching.iter().any(|entry| super::is_allowed(&entry.route, client_info)) {
-        return LocalReply::not_allowed(client_info.address);
+        return LocalReply::address_forbidden(client_info.address);
     }
     if head.method != Method::POST {
         let reply = LocalReply::bad_request("A deploy hook takes only POST: curl -X POST ADDRESS");
@@ -60,7 +60,7 @@ pub async fn handle(
     let deploy = DeployHookRequest { service_id, key: key.to_owned(), tag, wait };
     let outcome = client.shared.backends.deploy(deploy).await;
     let status = StatusCode::from_u16(outcome.status).ok().filter(|code| !code.is_informational());
-    LocalReply::document(
+    LocalReply::with_body(
         status.unwrap_or(StatusCode::BAD_GATEWAY),
         "application/json",
         outcome.json,

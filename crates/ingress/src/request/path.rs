@@ -19,7 +19,7 @@ pub struct PathPrefix {
     literal: String,
     normalized: Vec<u8>,
     lenient: Vec<u8>,
-    pub segments: usize,
+    pub segment_count: usize,
 }
 
 impl<'a> RequestPath<'a> {
@@ -78,7 +78,7 @@ impl<'a> RequestPath<'a> {
     /// Returns the rest of the path after a matching `prefix`, exactly as the client sent it.
     pub fn strip_route_prefix(&self, prefix: &PathPrefix) -> &'a str {
         let mut rest = self.literal;
-        for _ in 0..prefix.segments {
+        for _ in 0..prefix.segment_count {
             rest = rest.trim_start_matches('/');
             rest = &rest[rest.find('/').unwrap_or(rest.len())..];
         }
@@ -94,7 +94,7 @@ impl PathPrefix {
         let mut lenient = to_lenient(&normalized);
         // A final segment such as `;a` leaves a trailing slash.
         lenient.pop_if(|byte| *byte == b'/');
-        Self { literal: literal.to_owned(), normalized, lenient, segments }
+        Self { literal: literal.to_owned(), normalized, lenient, segment_count: segments }
     }
 }
 

@@ -21,7 +21,7 @@ const PENALTY_DURATION: Duration = Duration::from_secs(2);
 /// The load balancer of one service. It exists for as long as the service is in the configuration.
 pub struct LoadBalancer {
     pub service_id: String,
-    pub changed: Notify,
+    pub tasks_changed: Notify,
     in_flight: AtomicU32,
     queued: AtomicUsize,
     state: Mutex<BalancerState>,
@@ -40,7 +40,7 @@ struct BalancerState {
 pub struct TaskEndpoint {
     pub id: String,
     /// The value that identifies the task in sticky-session cookies. All nodes compute the same value.
-    pub cookie: u64,
+    pub sticky_cookie: u64,
     pub pool: Arc<ConnectionPool>,
     /// Cancelled when the task is removed from the configuration.
     pub removed: CancellationToken,
@@ -68,7 +68,7 @@ impl LoadBalancer {
     pub fn new(service_id: &str) -> Arc<Self> {
         Arc::new(Self {
             service_id: service_id.to_owned(),
-            changed: Notify::new(),
+            tasks_changed: Notify::new(),
             in_flight: AtomicU32::new(0),
             queued: AtomicUsize::new(0),
             state: Mutex::default(),
@@ -91,14 +91,14 @@ impl LoadBalancer {
         }
         drop(state);
         old.values().for_each(|task| task.mark_removed());
-        self.changed.notify_waiters();
+        self.tasks_changed.notify_waiters();
     }
 
     /// Removes all tasks of a deleted service, and wakes its queued requests so that they fail.
     pub fn close(&self) {
         let state = std::mem::take(&mut *lock(&self.state));
         state.tasks.iter().for_each(|task| task.mark_removed());
-        self.changed.notify_waiters();
+        self.tasks_changed.notify_waiters();
     }
 
     /// Picks an untried task. A task named by a sticky cookie wins; otherwise the task with the fewest in-flight
@@ -111,7 +111,7 @@ impl LoadBalancer {
             .filter(|index| !tried.iter().any(|task| Arc::ptr_eq(task, &state.tasks[*index])));
         let index = untried.min_by_key(|index| {
             let task = &state.tasks[*index];
-            let is_sticky = cookies.contains(&task.cookie);
+            let is_sticky = cookies.contains(&task.sticky_cookie);
             (!is_sticky, task.is_penalized(), task.requests.load(Relaxed), !task.is_local)
         })?;
         state.next_index = index + 1;
@@ -155,7 +155,7 @@ impl TaskEndpoint {
         let digest = digest::digest(&digest::SHA256, task.id.as_bytes());
         Arc::new(Self {
             id: task.id.clone(),
-            cookie: digest.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes),
+            sticky_cookie: digest.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes),
             pool: Arc::default(),
             removed: CancellationToken::new(),
             is_local: task.is_local,
@@ -184,7 +184,7 @@ impl TaskEndpoint {
 impl TaskLease {
     /// Returns a future that completes when the task has been removed and its drain period is over. Long-lived streams
     /// must end then.
-    pub fn drained(&self) -> BoxFuture<'static, ()> {
+    pub fn wait_for_drain(&self) -> BoxFuture<'static, ()> {
         let task = self.task.clone();
         Box::pin(async move {
             task.removed.cancelled().await;

@@ -24,7 +24,7 @@ impl ExpectContinue {
     }
 
     /// Stops waiting for the task, so that the client may send the body.
-    pub fn release(&mut self) {
+    pub fn stop_waiting(&mut self) {
         self.timeout = Duration::ZERO;
         if let Some(waker) = self.waker.take() {
             waker.wake();

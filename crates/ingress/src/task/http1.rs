@@ -29,7 +29,7 @@ const MAX_POLL_ROUNDS: usize = 8;
 pub struct Http1Connection {
     pub port: u16,
     /// The number of requests that were sent on this connection.
-    pub requests: u64,
+    pub requests_sent: u64,
     sender: http1::SendRequest<UploadBody>,
     /// hyper's connection future, or `None` after it has finished.
     connection: Option<http1::Connection<TokioIo<TrackedStream>, UploadBody>>,
@@ -45,7 +45,7 @@ struct IoSignals {
     wake: Mutex<WakeState>,
     /// Whether any bytes of the current request have been written.
     has_written: AtomicBool,
-    reads: AtomicUsize,
+    read_count: AtomicUsize,
     /// Whether the response starts with `HTTP/`.
     is_http: AtomicBool,
 }
@@ -92,7 +92,7 @@ impl Http1Connection {
         waker.wake_by_ref();
         Some(Box::new(Self {
             port,
-            requests: 0,
+            requests_sent: 0,
             sender,
             connection: Some(connection),
             released_stream: None,
@@ -112,8 +112,8 @@ impl Http1Connection {
         request: Request<UploadBody>,
     ) -> impl Future<Output = hyper::Result<Response<Incoming>>> + use<> {
         self.signals.has_written.store(false, Relaxed);
-        self.signals.reads.store(0, Relaxed);
-        self.requests += 1;
+        self.signals.read_count.store(0, Relaxed);
+        self.requests_sent += 1;
         self.sender.send_request(request)
     }
 
@@ -125,7 +125,7 @@ impl Http1Connection {
         self.drive(cx, |cx| response.as_mut().poll(cx)).map_err(|error| {
             if !self.signals.has_written.load(Relaxed) {
                 AttemptError::Unsent
-            } else if self.reads() == 0 {
+            } else if self.read_count() == 0 {
                 AttemptError::ClosedBeforeResponse
             } else if error.is_parse() && self.signals.is_http.load(Relaxed) {
                 AttemptError::Malformed(error)
@@ -138,8 +138,8 @@ impl Http1Connection {
     }
 
     /// Returns the number of reads that produced data since the current request was sent.
-    pub fn reads(&self) -> usize {
-        self.signals.reads.load(Relaxed)
+    pub fn read_count(&self) -> usize {
+        self.signals.read_count.load(Relaxed)
     }
 
     /// Sends HTTP's no-op request (RFC 9110, section 9.3.7), and returns whether any response arrives.
@@ -231,7 +231,7 @@ impl AsyncRead for TrackedStream {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        if buf.filled().len() > before && self.signals.reads.fetch_add(1, Relaxed) == 0 {
+        if buf.filled().len() > before && self.signals.read_count.fetch_add(1, Relaxed) == 0 {
             self.signals.is_http.store(buf.filled()[before..].starts_with(b"HTTP/"), Relaxed);
         }
         read

@@ -23,7 +23,7 @@ pub struct Http2Connection {
     /// The task's limit on concurrent streams. Further requests open another connection, because streams may last for
     /// hours.
     max_streams: Arc<AtomicUsize>,
-    is_used: AtomicBool,
+    was_used_since_sweep: AtomicBool,
     has_failed: AtomicBool,
 }
 
@@ -51,7 +51,7 @@ impl Http2Connection {
             port,
             sender,
             max_streams,
-            is_used: false.into(),
+            was_used_since_sweep: false.into(),
             has_failed: false.into(),
         }))
     }
@@ -63,11 +63,11 @@ impl Http2Connection {
     }
 
     pub fn mark_used(&self) {
-        self.is_used.store(true, Relaxed);
+        self.was_used_since_sweep.store(true, Relaxed);
     }
 
-    pub fn take_used(&self) -> bool {
-        self.is_used.swap(false, Relaxed)
+    pub fn take_used_flag(&self) -> bool {
+        self.was_used_since_sweep.swap(false, Relaxed)
     }
 
     pub(super) async fn send(

@@ -2,8 +2,10 @@
 //!
 //! Some servers, such as uWSGI, close the connection after each response without announcing it, and a request that
 //! races with the close is lost. A non-retryable request therefore reuses an HTTP/1.1 connection only after the task's
-//! port has proven keep-alive support by responding twice on one connection. Usually a GET provides that proof. A task
-//! that receives only POSTs is pinged instead, because no waiting time can prove that a close will not follow.
+//! port has proven keep-alive support by responding twice on one connection.
+//!
+//! Usually a GET, which can be retried, provides the second response. A task that receives only POSTs is sent a ping
+//! (`OPTIONS *`) instead. Merely waiting would prove nothing, because the close may come at any later time.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -31,18 +33,18 @@ struct PoolState {
     /// expire.
     idle: Vec<(Box<Http1Connection>, Instant)>,
     /// HTTP/2 connections with their expiry times. Each in-flight request holds an additional reference.
-    shared: Vec<(Arc<Http2Connection>, Instant)>,
+    http2_connections: Vec<(Arc<Http2Connection>, Instant)>,
     /// The ports that have proven keep-alive support.
-    persistent_ports: Vec<u16>,
+    keep_alive_ports: Vec<u16>,
     discarded: u64,
     has_sweeper: bool,
     is_closed: bool,
 }
 
 impl PoolState {
-    fn mark_persistent(&mut self, port: u16) {
-        if !self.persistent_ports.contains(&port) {
-            self.persistent_ports.push(port);
+    fn mark_keep_alive(&mut self, port: u16) {
+        if !self.keep_alive_ports.contains(&port) {
+            self.keep_alive_ports.push(port);
         }
     }
 }
@@ -51,7 +53,7 @@ impl ConnectionPool {
     pub fn take(self: &Arc<Self>, port: u16, outgoing: &OutgoingRequest) -> Option<TaskConnection> {
         if outgoing.is_http2 {
             let state = lock(&self.0);
-            let mut connections = state.shared.iter().map(|(connection, _)| connection);
+            let mut connections = state.http2_connections.iter().map(|(connection, _)| connection);
             let connection = connections.find(|connection| {
                 connection.port == port
                     && connection.has_capacity(Arc::strong_count(connection) - 1)
@@ -63,7 +65,7 @@ impl ConnectionPool {
             let mut state = lock(&self.0);
             let index = state.idle.iter().rposition(|(connection, _)| connection.port == port)?;
             let (mut connection, _) = state.idle.remove(index);
-            if !outgoing.is_retryable() && !state.persistent_ports.contains(&port) {
+            if !outgoing.is_retryable() && !state.keep_alive_ports.contains(&port) {
                 // Close the idle connection, because a single-threaded server accepts no new connection while it is
                 // open.
                 state.discarded += 1;
@@ -83,19 +85,19 @@ impl ConnectionPool {
 
     async fn ping(self: Arc<Self>, mut connection: Box<Http1Connection>, host: HeaderValue) {
         if connection.is_ready() && timeout(PING_TIMEOUT, connection.ping(host)).await == Ok(true) {
-            lock(&self.0).mark_persistent(connection.port);
+            lock(&self.0).mark_keep_alive(connection.port);
         }
     }
 
     /// Revokes the keep-alive proof of a port that closed a reused connection instead of responding.
-    pub fn unmark_persistent(&self, port: u16) {
-        lock(&self.0).persistent_ports.retain(|other| *other != port);
+    pub fn unmark_keep_alive(&self, port: u16) {
+        lock(&self.0).keep_alive_ports.retain(|other| *other != port);
     }
 
     pub fn put_idle(self: &Arc<Self>, connection: Box<Http1Connection>, idle_timeout: Duration) {
         let mut state = lock(&self.0);
-        if connection.requests > 1 {
-            state.mark_persistent(connection.port);
+        if connection.requests_sent > 1 {
+            state.mark_keep_alive(connection.port);
         }
         if !state.is_closed && state.idle.len() < MAX_IDLE_CONNECTIONS {
             state.idle.push((connection, Instant::now() + idle_timeout));
@@ -103,10 +105,10 @@ impl ConnectionPool {
         }
     }
 
-    pub fn add_shared(self: &Arc<Self>, connection: Arc<Http2Connection>, idle_timeout: Duration) {
+    pub fn add_http2(self: &Arc<Self>, connection: Arc<Http2Connection>, idle_timeout: Duration) {
         let mut state = lock(&self.0);
         if !state.is_closed {
-            state.shared.push((connection, Instant::now() + idle_timeout));
+            state.http2_connections.push((connection, Instant::now() + idle_timeout));
             self.ensure_sweeper(state, idle_timeout);
         }
     }
@@ -143,14 +145,17 @@ impl ConnectionPool {
         let now = Instant::now();
         let mut state = lock(&self.0);
         state.idle.retain(|(_, expires_at)| *expires_at > now);
-        state.shared.retain_mut(|(connection, expires_at)| {
-            if connection.take_used() || Arc::strong_count(connection) > 1 {
+        state.http2_connections.retain_mut(|(connection, expires_at)| {
+            if connection.take_used_flag() || Arc::strong_count(connection) > 1 {
                 *expires_at = now + idle_timeout;
             }
             *expires_at > now && connection.has_capacity(0)
         });
-        let expiries =
-            state.idle.iter().map(|entry| entry.1).chain(state.shared.iter().map(|entry| entry.1));
+        let expiries = state
+            .idle
+            .iter()
+            .map(|entry| entry.1)
+            .chain(state.http2_connections.iter().map(|entry| entry.1));
         let next = expiries.min().map(|next| next.max(now + idle_timeout / 10));
         state.has_sweeper = next.is_some();
         next

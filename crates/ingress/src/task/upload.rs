@@ -35,7 +35,7 @@ pub struct ReplayableUpload(Arc<Mutex<UploadState>>);
 struct UploadState {
     body: RequestBody,
     /// Set while the client waits for `100 Continue`.
-    expectation: Option<ExpectContinue>,
+    expect_continue: Option<ExpectContinue>,
     client: Arc<ClientConnection>,
     max_bytes: Option<u64>,
     bytes_read: u64,
@@ -47,7 +47,7 @@ struct UploadState {
     attempt: u32,
     last_progress_at: Option<Instant>,
     /// The waker of the reader that is currently waiting for data from the client.
-    reader: Option<Waker>,
+    reader_waker: Option<Waker>,
     has_ended: bool,
     error: Option<UploadError>,
 }
@@ -63,7 +63,7 @@ impl ReplayableUpload {
         (!body.is_end_stream()).then(|| {
             Self(Arc::new(Mutex::new(UploadState {
                 body,
-                expectation,
+                expect_continue: expectation,
                 client: client.clone(),
                 max_bytes,
                 bytes_read: 0,
@@ -71,7 +71,7 @@ impl ReplayableUpload {
                 pending_replay: Vec::new(),
                 attempt: 0,
                 last_progress_at: None,
-                reader: None,
+                reader_waker: None,
                 has_ended: false,
                 error: None,
             })))
@@ -94,9 +94,9 @@ impl ReplayableUpload {
 
     /// If the client waits for `100 Continue`, returns a function that lets it send the body.
     pub fn continue_callback(&self) -> Option<impl Fn() + Send + Sync + use<>> {
-        lock(&self.0).expectation.as_ref()?;
+        lock(&self.0).expect_continue.as_ref()?;
         let state = self.0.clone();
-        Some(move || lock(&state).expectation.iter_mut().for_each(ExpectContinue::release))
+        Some(move || lock(&state).expect_continue.iter_mut().for_each(ExpectContinue::stop_waiting))
     }
 
     pub fn drop_replay_buffer(&self) {
@@ -112,7 +112,7 @@ impl ReplayableUpload {
     }
 
     pub fn is_waiting_for_client(&self) -> bool {
-        lock(&self.0).reader.is_some()
+        lock(&self.0).reader_waker.is_some()
     }
 
     pub fn has_ended(&self) -> bool {
@@ -146,7 +146,7 @@ impl Drop for ReplayableUpload {
 impl UploadState {
     fn end_attempt(&mut self) {
         self.attempt += 1;
-        if let Some(reader) = self.reader.take() {
+        if let Some(reader) = self.reader_waker.take() {
             reader.wake();
         }
     }
@@ -167,18 +167,18 @@ impl UploadState {
         if self.has_ended {
             return Poll::Ready(None);
         }
-        if let Some(expectation) = &mut self.expectation {
+        if let Some(expectation) = &mut self.expect_continue {
             ready!(expectation.poll(cx));
-            self.expectation = None;
+            self.expect_continue = None;
             if let Some(responder) = self.body.responder() {
                 responder.send_interim(StatusCode::CONTINUE, HeaderMap::new());
             }
         }
         let Poll::Ready(frame) = self.body.poll_frame(cx) else {
-            self.reader = Some(cx.waker().clone());
+            self.reader_waker = Some(cx.waker().clone());
             return Poll::Pending;
         };
-        self.reader = None;
+        self.reader_waker = None;
         let now = Instant::now();
         self.last_progress_at = Some(now);
         self.client.activity.record_progress(now);

@@ -37,7 +37,7 @@ async fn htpasswd_hashes_accept_only_the_correct_password() {
     let mut proxy = TestProxy::new().await;
     proxy.add_echo_service("web", [route_with_auth("a.test")]).await;
     let response = proxy.round_trip(GET).await;
-    assert_eq!(response.outcome(), "401 login-required");
+    assert_eq!(response.status_and_reason(), "401 login-required");
     assert!(response.header("www-authenticate").starts_with("Basic realm=\"a.test\""));
     for correct in [
         "ann:open sesame",
@@ -54,7 +54,7 @@ async fn htpasswd_hashes_accept_only_the_correct_password() {
     for wrong in ["nobody:open sesame", "bob:open sesame", "ann:", "ann", ":"] {
         assert_eq!(log_in(&proxy, wrong).await, 401, "{wrong}");
     }
-    proxy.change_service("web", |service| service.routes[0].auth = vec!["bob:secret".into()]);
+    proxy.update_service("web", |service| service.routes[0].auth = vec!["bob:secret".into()]);
     assert_eq!(
         log_in(&proxy, "bob:secret").await,
         401,
@@ -91,8 +91,11 @@ async fn allow_uses_forwarded_for_only_from_trusted_proxies() {
     proxy.add_echo_service("web", [Route { allow, ..route("a.test") }]).await;
     let request_via =
         |hops: &str| format!("GET / HTTP/1.1\nHost: a.test\nX-Forwarded-For: {hops}\n\n");
-    assert_eq!(proxy.round_trip(&request_via("192.0.2.1")).await.outcome(), "403 not-allowed");
-    proxy.change(|config| {
+    assert_eq!(
+        proxy.round_trip(&request_via("192.0.2.1")).await.status_and_reason(),
+        "403 not-allowed"
+    );
+    proxy.update_config(|config| {
         config.trusted_proxies =
             ["127.0.0.1/32", "10.0.0.0/8"].map(|cidr| cidr.parse().unwrap()).into()
     });
@@ -112,11 +115,15 @@ async fn allow_uses_forwarded_for_only_from_trusted_proxies() {
 async fn paused_host_returns_its_message() {
     let mut proxy = TestProxy::new().await;
     proxy.add_echo_service("web", [route("*.w.test"), route("a.w.test")]).await;
-    proxy.change(|config| config.paused = [("*.w.test".into(), "Back at 10.".into())].into());
+    proxy
+        .update_config(|config| config.paused = [("*.w.test".into(), "Back at 10.".into())].into());
     let response = proxy.get("b.w.test", "/").await;
-    assert_eq!((response.outcome(), response.text()), ("503 paused".into(), "Back at 10.\n"));
+    assert_eq!(
+        (response.status_and_reason(), response.text()),
+        ("503 paused".into(), "Back at 10.\n")
+    );
     assert_eq!(proxy.get("a.w.test", "/").await.status(), 200);
-    proxy.change(|config| config.paused.clear());
+    proxy.update_config(|config| config.paused.clear());
     assert_eq!(proxy.get("b.w.test", "/").await.status(), 200);
 }
 
@@ -124,27 +131,30 @@ async fn paused_host_returns_its_message() {
 async fn deploy_hook_validates_key_transport_and_parameters() {
     let mut proxy = TestProxy::new().await;
     proxy.add_echo_service("front", [route("a.test"), route("b.test")]).await;
-    proxy.change_service("api", |service| {
+    proxy.update_service("api", |service| {
         let office = Route { allow: vec!["10.0.0.0/8".parse().unwrap()], ..route("office.test") };
         service.routes =
             vec![Route { tls: TlsMode::Required, ..route_with_auth("a.test/api") }, office];
         service.hook_digest = Some(hex::encode(digest::digest(&digest::SHA256, b"key")));
     });
     proxy.add_certificate(&["a.test"]);
-    proxy.change(|config| config.paused = [("a.test".into(), String::new())].into());
+    proxy.update_config(|config| config.paused = [("a.test".into(), String::new())].into());
     let hook_request = |host: &str, key_and_query: &str| {
         format!("POST /.well-known/cluster/{key_and_query} HTTP/1.1\nHost: {host}\n\n")
     };
 
     assert_eq!(
-        proxy.round_trip(&hook_request("a.test", "key")).await.outcome(),
+        proxy.round_trip(&hook_request("a.test", "key")).await.status_and_reason(),
         "403 hook-in-clear"
     );
     assert_eq!(
-        proxy.round_trip(&hook_request("office.test", "key")).await.outcome(),
+        proxy.round_trip(&hook_request("office.test", "key")).await.status_and_reason(),
         "403 not-allowed"
     );
-    assert_eq!(proxy.round_trip(&hook_request("b.test", "key")).await.outcome(), "404 no-hook");
+    assert_eq!(
+        proxy.round_trip(&hook_request("b.test", "key")).await.status_and_reason(),
+        "404 no-hook"
+    );
     for (key_and_query, status) in [
         ("wrong", 404),
         ("", 404),
@@ -226,11 +236,11 @@ async fn local_task_is_identified_by_node_address() {
         ("", "127.0.0.1/32", "192.0.2.1/32", ""),
         ("", "127.0.0.2/32", "192.0.2.1/32", "127.0.0.2"),
     ] {
-        proxy.change(|config| config.node_address = node.parse().ok());
-        proxy.change_service("web", |service| {
+        proxy.update_config(|config| config.node_address = node.parse().ok());
+        proxy.update_service("web", |service| {
             service.routes[0].allow = vec![allowed.parse().unwrap()]
         });
-        proxy.change(|config| config.trusted_proxies = vec![trusted.parse().unwrap()]);
+        proxy.update_config(|config| config.trusted_proxies = vec![trusted.parse().unwrap()]);
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind((source, 0).into()).unwrap();
         let mut client = RawPeer::new(socket.connect(proxy.http).await.unwrap());

@@ -1,5 +1,5 @@
-//! Test fixture: a proxy on two loopback ports, with mock tasks that either echo requests or are driven manually by the
-//! test.
+//! Test fixture: a proxy on two loopback ports, with two kinds of mock task. An echo task responds by itself. A
+//! scripted task is only a listener: the test accepts its connections and writes each response.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -31,7 +31,7 @@ pub struct MockBackends {
     /// The task ID of each connection attempt.
     pub connect_attempts: Mutex<Vec<String>>,
     /// Connections that `connect` returns before it opens a real connection.
-    pub prepared: Mutex<Vec<Box<dyn ByteStream>>>,
+    pub injected_connections: Mutex<Vec<Box<dyn ByteStream>>>,
     pub deploys: Mutex<Vec<DeployHookRequest>>,
 }
 
@@ -42,7 +42,7 @@ impl ProxyBackends for MockBackends {
         if task == "blackhole" {
             std::future::pending::<()>().await;
         }
-        if let Some(connection) = lock(&self.prepared).pop() {
+        if let Some(connection) = lock(&self.injected_connections).pop() {
             return Ok(connection);
         }
         let address = lock(&self.addresses).get(task).copied();
@@ -66,9 +66,9 @@ pub struct TestProxy {
 }
 
 /// A mock task whose connections the test accepts and serves itself.
-pub struct ManualTask(pub TcpListener);
+pub struct ScriptedTask(pub TcpListener);
 
-impl ManualTask {
+impl ScriptedTask {
     pub async fn accept(&self) -> RawPeer {
         RawPeer::new(with_timeout(self.0.accept()).await.unwrap().0)
     }
@@ -109,13 +109,13 @@ impl TestProxy {
         Self { ingress, backends, config: ProxyConfig::default(), http, https }
     }
 
-    pub fn change(&mut self, change: impl FnOnce(&mut ProxyConfig)) {
+    pub fn update_config(&mut self, change: impl FnOnce(&mut ProxyConfig)) {
         change(&mut self.config);
         self.ingress.configure(self.config.clone());
     }
 
-    pub fn change_service(&mut self, name: &str, change: impl FnOnce(&mut ServiceConfig)) {
-        self.change(|config| {
+    pub fn update_service(&mut self, name: &str, change: impl FnOnce(&mut ServiceConfig)) {
+        self.update_config(|config| {
             let service = Arc::make_mut(config.services.entry(name.into()).or_default());
             service.name = name.into();
             change(service);
@@ -126,33 +126,33 @@ impl TestProxy {
     pub fn set_tasks(&mut self, service: &str, ids: &[&str]) {
         let task =
             |id: &&str| crate::TaskConfig { id: id.to_string(), is_local: id.starts_with("local") };
-        self.change_service(service, |service| service.tasks = ids.iter().map(task).collect());
+        self.update_service(service, |service| service.tasks = ids.iter().map(task).collect());
     }
 
-    pub async fn add_manual_task(&self, id: &str) -> ManualTask {
+    pub async fn add_scripted_task(&self, id: &str) -> ScriptedTask {
         let listener = listen().await;
         lock(&self.backends.addresses).insert(id.into(), listener.local_addr().unwrap());
-        ManualTask(listener)
+        ScriptedTask(listener)
     }
 
-    /// Adds a service with one manual task of the same name.
-    pub async fn add_manual_service(
+    /// Adds a service with one scripted task of the same name.
+    pub async fn add_scripted_service(
         &mut self,
         name: &str,
         routes: impl Into<Vec<Route>>,
-    ) -> ManualTask {
-        self.change_service(name, |service| service.routes = routes.into());
+    ) -> ScriptedTask {
+        self.update_service(name, |service| service.routes = routes.into());
         self.set_tasks(name, &[name]);
-        self.add_manual_task(name).await
+        self.add_scripted_task(name).await
     }
 
     /// Adds a service with one echo task of the same name.
     pub async fn add_echo_service(&mut self, name: &str, routes: impl Into<Vec<Route>>) {
-        spawn_echo_server(name, self.add_manual_service(name, routes).await);
+        spawn_echo_server(name, self.add_scripted_service(name, routes).await);
     }
 
     pub async fn add_echo_task(&self, id: &str) {
-        spawn_echo_server(id, self.add_manual_task(id).await);
+        spawn_echo_server(id, self.add_scripted_task(id).await);
     }
 
     pub fn add_certificate(&mut self, hosts: &[&str]) {
@@ -165,7 +165,7 @@ impl TestProxy {
         let certificate = Arc::new(certificate);
         let by_host: BTreeMap<_, _> =
             names.into_iter().map(|name| (name, certificate.clone())).collect();
-        self.change(|config| config.certificates.extend(by_host));
+        self.update_config(|config| config.certificates.extend(by_host));
     }
 
     pub async fn client(&self) -> RawPeer {
@@ -181,7 +181,7 @@ impl TestProxy {
     }
 
     /// Sends a request from a new client and reads its head at the task. Returns the client's and the task's side.
-    pub async fn start_request(&self, task: &ManualTask, request: &str) -> (RawPeer, RawPeer) {
+    pub async fn start_request(&self, task: &ScriptedTask, request: &str) -> (RawPeer, RawPeer) {
         let mut client = self.client().await;
         client.send(request).await;
         let mut connection = task.accept().await;
@@ -226,7 +226,7 @@ impl TestProxy {
 
 /// Spawns a server that echoes the request body. Response headers carry each request header as `got-NAME`, the request
 /// `target` and the `task` ID.
-fn spawn_echo_server(id: &str, task: ManualTask) {
+fn spawn_echo_server(id: &str, task: ScriptedTask) {
     let id = id.to_owned();
     let respond = move |request: Request<Incoming>| {
         let mut response =

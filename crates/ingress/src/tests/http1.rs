@@ -62,7 +62,7 @@ async fn request_framing_is_regenerated() {
     let response = proxy.round_trip(hop_by_hop_framing).await;
     assert_eq!((response.text(), response.header("got-host")), ("hi", "a.test".into()));
     assert_eq!(
-        proxy.round_trip(&format!("{CHUNKED_POST}2\nhi\nzz\n")).await.outcome(),
+        proxy.round_trip(&format!("{CHUNKED_POST}2\nhi\nzz\n")).await.status_and_reason(),
         "400 bad-request"
     );
 }
@@ -70,7 +70,7 @@ async fn request_framing_is_regenerated() {
 #[tokio::test]
 async fn bodies_stream_in_both_directions_concurrently() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let (mut client, mut connection) = proxy.start_request(&task, CHUNKED_POST).await;
     connection.send("HTTP/1.1 200 OK\nTransfer-Encoding: chunked\n\n").await;
     client.read_head().await;
@@ -105,7 +105,7 @@ async fn large_and_pipelined_requests_arrive_intact() {
 #[tokio::test]
 async fn declined_upgrade_receives_complete_response() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let request = "GET / HTTP/1.1\nHost: a.test\nConnection: upgrade, close\nUpgrade: x\n\n";
     let (mut client, mut connection) = proxy.start_request(&task, request).await;
     connection.send("HTTP/1.1 200 OK\nContent-Length: 8000000\n\n").await;
@@ -130,7 +130,7 @@ async fn continue_is_sent_only_for_forwarded_requests() {
 #[tokio::test]
 async fn early_rejection_reaches_client_that_keeps_sending() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let request = "PUT / HTTP/1.1\nHost: a.test\nContent-Length: 20000000\n\n";
     let (mut client, mut connection) = proxy.start_request(&task, request).await;
     let reject = async move {
@@ -145,7 +145,7 @@ async fn early_rejection_reaches_client_that_keeps_sending() {
 #[tokio::test]
 async fn http10_clients_and_tasks_are_supported() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("*")]).await;
+    let task = proxy.add_scripted_service("web", [route("*")]).await;
     let (mut client, mut connection) = proxy.start_request(&task, "GET / HTTP/1.0\n\n").await;
     connection
         .send("HTTP/1.1 200 OK\nConnection: close\nTransfer-Encoding: chunked\n\n2\nok\n0\n\n")
@@ -176,7 +176,7 @@ async fn http10_clients_and_tasks_are_supported() {
 #[tokio::test]
 async fn client_disconnect_aborts_its_request() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let (client, mut connection) =
         proxy.start_request(&task, &format!("{CHUNKED_POST}2\nhi\n")).await;
     assert_eq!(connection.read_chunk().await, b"hi");
@@ -188,7 +188,7 @@ async fn client_disconnect_aborts_its_request() {
 #[tokio::test]
 async fn tunnel_relays_all_bytes_and_supports_half_close() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let mut client = proxy.client().await;
     client.send(&format!("{UPGRADE_REQUEST}early")).await;
     let mut connection = task.accept().await;
@@ -213,7 +213,7 @@ async fn tunnel_relays_all_bytes_and_supports_half_close() {
 #[tokio::test]
 async fn h2c_and_unsolicited_upgrades_open_no_tunnel() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let mut client = proxy.client().await;
     // Java's HTTP client and `curl --http2` send this upgrade, even on requests with a body.
     client.send("POST / HTTP/1.1\nHost: a.test\nConnection: Upgrade, HTTP2-Settings\nUpgrade: h2c\nHTTP2-Settings: AA\nContent-Length: 2\n\nhi").await;
@@ -224,13 +224,13 @@ async fn h2c_and_unsolicited_upgrades_open_no_tunnel() {
         "hi"
     );
     connection.send(UPGRADE_RESPONSE).await;
-    assert_eq!(client.read_message().await.outcome(), "502 bad-response");
+    assert_eq!(client.read_message().await.status_and_reason(), "502 bad-response");
 }
 
 #[tokio::test]
 async fn response_before_upload_ends_sets_connection_close() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let head = "POST / HTTP/1.1\nHost: a.test\nContent-Length: 2\n\n";
     let (mut client, mut connection) = proxy.start_request(&task, &format!("{head}hi")).await;
     connection.read_bytes(2).await;
@@ -249,7 +249,7 @@ async fn response_before_upload_ends_sets_connection_close() {
 #[tokio::test]
 async fn websocket_and_soap_headers_keep_conventional_case() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     for (request, name) in [(GET, "SOAPAction"), (UPGRADE_REQUEST, "Sec-WebSocket-Key")] {
         let mut client = proxy.client().await;
         client.send(&format!("{}\n{name}: 1\nx-other: 1\n\n", request.trim_end())).await;

@@ -10,7 +10,7 @@ use http::{HeaderMap, Request, Response};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-use super::fixture::{ManualTask, TestProxy, route};
+use super::fixture::{ScriptedTask, TestProxy, route};
 use super::peer::{wait_until, with_timeout};
 use super::{GET, POST};
 use crate::{BackendProtocol, ByteStream, Route, lock};
@@ -30,7 +30,7 @@ pub async fn client(proxy: &TestProxy) -> SendRequest<Bytes> {
 struct Http2Task(mpsc::UnboundedReceiver<(Request<RecvStream>, SendResponse<Bytes>)>);
 
 impl Http2Task {
-    fn spawn(task: ManualTask) -> Self {
+    fn spawn(task: ScriptedTask) -> Self {
         let (sender, requests) = mpsc::unbounded_channel();
         tokio::spawn(async move {
             while let Ok((stream, _)) = task.0.accept().await {
@@ -93,7 +93,7 @@ async fn http2_cookies_are_joined_for_http1_tasks() {
 #[tokio::test]
 async fn reset_upload_does_not_look_complete() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let mut client = client(&proxy).await;
     for reason in [Reason::CANCEL, Reason::NO_ERROR] {
         let request = Request::post("http://a.test/").body(()).unwrap();
@@ -125,7 +125,7 @@ async fn rejected_upload_is_not_reset() {
 #[tokio::test]
 async fn grpc_streams_bidirectionally_and_keeps_trailers() {
     let mut proxy = TestProxy::new().await;
-    let mut task = Http2Task::spawn(proxy.add_manual_service("web", [route("a.test")]).await);
+    let mut task = Http2Task::spawn(proxy.add_scripted_service("web", [route("a.test")]).await);
     let mut client = client(&proxy).await;
     for is_aborted in [false, true] {
         let (response, mut request_stream) =
@@ -155,7 +155,7 @@ async fn grpc_streams_bidirectionally_and_keeps_trailers() {
 #[tokio::test]
 async fn grpc_clients_receive_errors_as_grpc_status() {
     let mut proxy = TestProxy::new().await;
-    proxy.change_service("web", |service| service.routes = vec![route("a.test")]);
+    proxy.update_service("web", |service| service.routes = vec![route("a.test")]);
     let mut client = client(&proxy).await;
     for (host, status, text) in [("a.test", "14", "no ready task"), ("b.test", "12", "No route")] {
         let response =
@@ -171,7 +171,7 @@ async fn grpc_clients_receive_errors_as_grpc_status() {
 async fn refused_stream_is_retried_with_its_body() {
     let mut proxy = TestProxy::new().await;
     let h2c = Route { protocol: BackendProtocol::H2c, ..route("a.test") };
-    let mut task = Http2Task::spawn(proxy.add_manual_service("web", [h2c]).await);
+    let mut task = Http2Task::spawn(proxy.add_scripted_service("web", [h2c]).await);
     let mut client = proxy.client().await;
     client.send(POST).await;
     let (mut request, mut respond) = task.next_request().await;
@@ -184,14 +184,14 @@ async fn refused_stream_is_retried_with_its_body() {
 
     client.send(POST).await;
     task.next_request().await.1.send_reset(Reason::INTERNAL_ERROR);
-    assert_eq!(client.read_message().await.outcome(), "502 task-closed");
+    assert_eq!(client.read_message().await.status_and_reason(), "502 task-closed");
 }
 
 #[tokio::test]
 async fn reset_response_does_not_look_complete() {
     let mut proxy = TestProxy::new().await;
     let h2c = Route { protocol: BackendProtocol::H2c, ..route("a.test") };
-    let mut task = Http2Task::spawn(proxy.add_manual_service("web", [h2c]).await);
+    let mut task = Http2Task::spawn(proxy.add_scripted_service("web", [h2c]).await);
     for reason in [Reason::CANCEL, Reason::NO_ERROR] {
         let mut client = proxy.client().await;
         client.send(GET).await;
@@ -207,7 +207,7 @@ async fn reset_response_does_not_look_complete() {
 #[tokio::test]
 async fn shutdown_sends_goaway_and_finishes_open_streams() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let mut client = client(&proxy).await;
     let (response, _) =
         client.send_request(Request::get("http://a.test/").body(()).unwrap(), true).unwrap();
@@ -234,7 +234,7 @@ async fn headers_invalid_in_http2_are_normalized() {
     let mut proxy = TestProxy::new().await;
     let response_headers = [("own".into(), " value\t".into())].into();
     let task =
-        proxy.add_manual_service("web", [Route { response_headers, ..route("a.test") }]).await;
+        proxy.add_scripted_service("web", [Route { response_headers, ..route("a.test") }]).await;
     let mut client = client(&proxy).await;
     for (status, rest, lengths) in
         [(200, "Content-Length: 2\nContent-Length: 2\n\nok", 1), (204, "Content-Length: 2\n\n", 0)]
@@ -254,7 +254,7 @@ async fn headers_invalid_in_http2_are_normalized() {
 #[tokio::test]
 async fn stream_reset_cancels_request_in_every_phase() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let mut client = client(&proxy).await;
     // The reset arrives while the proxy waits for the response head, for more body data, or for the client's window.
     for body_bytes in [None, Some(1), Some(200_000)] {

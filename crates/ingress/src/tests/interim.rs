@@ -20,7 +20,7 @@ async fn proxy_without_continue_timeout() -> TestProxy {
 #[tokio::test]
 async fn task_can_reject_upload_before_it_starts() {
     let mut proxy = proxy_without_continue_timeout().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let (mut client, mut connection) = proxy.start_request(&task, EXPECT_REQUEST).await;
     connection.send("HTTP/1.1 401 Unauthorized\nContent-Length: 0\n\n").await;
     assert_eq!(client.read_head().await.status(), 401);
@@ -29,7 +29,7 @@ async fn task_can_reject_upload_before_it_starts() {
 #[tokio::test]
 async fn task_that_ignores_expect_receives_the_body() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let (mut client, mut connection) = proxy.start_request(&task, EXPECT_REQUEST).await;
     assert_eq!(client.read_head().await.status(), 100);
     client.send("hi").await;
@@ -39,7 +39,7 @@ async fn task_that_ignores_expect_receives_the_body() {
 #[tokio::test]
 async fn request_is_retried_without_expect_after_417() {
     let mut proxy = proxy_without_continue_timeout().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let (mut client, mut connection) = proxy.start_request(&task, EXPECT_REQUEST).await;
     proxy.add_echo_task("web").await;
     connection.send("HTTP/1.1 417 Expectation Failed\nContent-Length: 0\n\n").await;
@@ -51,7 +51,7 @@ async fn request_is_retried_without_expect_after_417() {
 #[tokio::test]
 async fn request_is_not_retried_on_417_after_body() {
     let mut proxy = proxy_without_continue_timeout().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let (mut client, mut connection) = proxy.start_request(&task, EXPECT_REQUEST).await;
     proxy.add_echo_task("web").await;
     connection.send("HTTP/1.1 100 Continue\n\n").await;
@@ -65,7 +65,7 @@ async fn request_is_not_retried_on_417_after_body() {
 #[tokio::test]
 async fn http2_clients_receive_interim_responses() {
     let mut proxy = proxy_without_continue_timeout().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let mut client = http2::client(&proxy).await;
     let request = Request::put("http://a.test/").header("expect", "100-continue");
     let (mut response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
@@ -91,7 +91,7 @@ async fn http2_clients_receive_interim_responses() {
 async fn interim_responses_restart_the_timeout() {
     let mut proxy = TestProxy::new().await;
     let task = proxy
-        .add_manual_service("web", [Route { timeout_ms: Some(1000), ..route("a.test") }])
+        .add_scripted_service("web", [Route { timeout_ms: Some(1000), ..route("a.test") }])
         .await;
     let (mut client, mut connection) = proxy.start_request(&task, GET).await;
     for _ in 0..60 {
@@ -99,5 +99,5 @@ async fn interim_responses_restart_the_timeout() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     connection.send_ok().await;
-    assert_eq!(client.read_message().await.outcome(), "200");
+    assert_eq!(client.read_message().await.status_and_reason(), "200");
 }

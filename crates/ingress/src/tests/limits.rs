@@ -42,7 +42,10 @@ async fn slow_head_times_out_before_idle_client() {
     let started_at = Instant::now();
     idle.round_trip(GET).await;
     slow.round_trip(GET).await;
-    assert_eq!(slow.round_trip("GET / HTTP/1.1\nHo").await.outcome(), "408 client-silent");
+    assert_eq!(
+        slow.round_trip("GET / HTTP/1.1\nHo").await.status_and_reason(),
+        "408 client-silent"
+    );
     assert_eq!(never_sends.read_until_close().await, "");
     assert_eq!(idle.read_until_close().await, "");
     assert!(started_at.elapsed() >= 3 * SHORT_TIMEOUT);
@@ -52,7 +55,7 @@ async fn slow_head_times_out_before_idle_client() {
 async fn idle_task_connection_is_closed() {
     let mut proxy =
         TestProxy::with_limits(|limits| limits.pool_idle_timeout = SHORT_TIMEOUT / 4).await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     for _ in 0..2 {
         let (_client, mut connection) = proxy.start_request(&task, GET).await;
         connection.send_ok().await;
@@ -63,8 +66,9 @@ async fn idle_task_connection_is_closed() {
 #[tokio::test]
 async fn idle_timeout_reports_which_side_stalled() {
     let mut proxy = TestProxy::new().await;
-    let task =
-        proxy.add_manual_service("web", [Route { timeout_ms: Some(200), ..route("a.test") }]).await;
+    let task = proxy
+        .add_scripted_service("web", [Route { timeout_ms: Some(200), ..route("a.test") }])
+        .await;
     let mut before_head = proxy.start_request(&task, GET).await;
     let mut in_upload = proxy.start_request(&task, CHUNKED_POST).await;
     let mut in_body = proxy.start_request(&task, GET).await;
@@ -72,9 +76,9 @@ async fn idle_timeout_reports_which_side_stalled() {
     let mut in_tunnel = proxy.start_request(&task, UPGRADE_REQUEST).await;
     in_tunnel.1.send(UPGRADE_RESPONSE).await;
 
-    assert_eq!(before_head.0.read_message().await.outcome(), "504 task-silent");
+    assert_eq!(before_head.0.read_message().await.status_and_reason(), "504 task-silent");
     assert_eq!(before_head.1.read_until_close().await, "");
-    assert_eq!(in_upload.0.read_message().await.outcome(), "408 client-silent");
+    assert_eq!(in_upload.0.read_message().await.status_and_reason(), "408 client-silent");
     assert!(in_body.0.read_until_close().await.ends_with("half"));
     assert!(in_tunnel.0.read_until_close().await.starts_with("HTTP/1.1 101"));
 }
@@ -98,7 +102,7 @@ async fn client_that_stops_reading_is_disconnected() {
         (limits.request_idle_timeout, limits.queue_timeout) = (SHORT_TIMEOUT, SHORT_TIMEOUT)
     })
     .await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let (_client, mut connection) = proxy.start_request(&task, GET).await;
     connection.send("HTTP/1.1 200 OK\n\n").await;
     tokio::spawn(
@@ -114,11 +118,11 @@ async fn body_limit_applies_with_and_without_content_length() {
     let mut client = proxy.client().await;
     client.send("PUT / HTTP/1.1\nHost: a.test\nContent-Length: 9000000\n\n").await;
     client.send_bytes(&vec![0; 9_000_000]).await;
-    assert_eq!(client.read_message().await.outcome(), "413 body-too-large");
+    assert_eq!(client.read_message().await.status_and_reason(), "413 body-too-large");
     assert!(lock(&proxy.backends.connect_attempts).is_empty());
     assert_eq!(proxy.round_trip(&format!("{CHUNKED_POST}4\nfour\n0\n\n")).await.text(), "four");
     assert_eq!(
-        proxy.round_trip(&format!("{CHUNKED_POST}4\nfour\n1\n!\n0\n\n")).await.outcome(),
+        proxy.round_trip(&format!("{CHUNKED_POST}4\nfour\n1\n!\n0\n\n")).await.status_and_reason(),
         "413 body-too-large"
     );
 }

@@ -20,14 +20,14 @@ async fn unparsable_request_gets_error_page_and_log_line() {
     proxy.add_certificate(&["a.test"]);
 
     let mut client = proxy.client().await;
-    assert_eq!(client.get("b.test", "/").await.outcome(), "404 no-route");
+    assert_eq!(client.get("b.test", "/").await.status_and_reason(), "404 no-route");
     let response = client.get("a.test", "/query?q=up{job=\"x\"}").await;
-    assert_eq!(response.outcome(), "400 bad-request");
+    assert_eq!(response.status_and_reason(), "400 bad-request");
     assert!(response.text().contains("percent-encoded"));
     assert_eq!(client.read_until_close().await, "");
 
     let large = format!("GET /large HTTP/1.1\nHost: a.test\n{}\n", "A: b\n".repeat(100));
-    assert_eq!(proxy.round_trip(&large).await.outcome(), "431 bad-request");
+    assert_eq!(proxy.round_trip(&large).await.status_and_reason(), "431 bad-request");
 
     // `GET https://a.test/?"` in HPACK.
     let head = frame(HEADERS, END_HEADERS | END_STREAM, 1, b"\x82\x87\x04\x03/?\"\x01\x06a.test");
@@ -50,7 +50,7 @@ async fn unparsable_request_gets_error_page_and_log_line() {
 #[tokio::test]
 async fn invalid_response_page_names_the_cause() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let cookies = format!("HTTP/1.1 200 OK\n{}\n", "Set-Cookie: a=b\n".repeat(110));
     for (sent, cause) in [
         (cookies.as_str(), "more than 100 fields"),
@@ -61,7 +61,7 @@ async fn invalid_response_page_names_the_cause() {
         let (mut client, mut connection) = proxy.start_request(&task, GET).await;
         connection.send(sent).await;
         let response = client.read_message().await;
-        assert_eq!(response.outcome(), "502 bad-response");
+        assert_eq!(response.status_and_reason(), "502 bad-response");
         assert!(response.text().contains(cause), "{}", response.text());
         assert_eq!(response.text().contains("`port`"), !sent.starts_with("HTTP"));
     }

@@ -81,8 +81,8 @@ async fn all_connections_share_one_upload_budget() {
 #[tokio::test]
 async fn stalled_uploads_do_not_starve_progressing_upload() {
     let (mut proxy, _cgroup) = proxy_in_cgroup().await;
-    let _unresponsive = proxy.add_manual_service("stalled", [route("a.test")]).await;
-    let task = proxy.add_manual_service("web", [route("b.test")]).await;
+    let _unresponsive = proxy.add_scripted_service("stalled", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("b.test")]).await;
     let _stalled = [begin_uploads(&proxy, 20).await, begin_uploads(&proxy, 20).await];
 
     let mut client = http2::client(&proxy).await;
@@ -98,7 +98,7 @@ async fn stalled_uploads_do_not_starve_progressing_upload() {
 #[tokio::test]
 async fn memory_pressure_delays_requests_and_refuses_uploads() {
     let (mut proxy, cgroup) = proxy_in_cgroup().await;
-    let _task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let _task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let (mut client, _) = begin_uploads(&proxy, 0).await;
     fs::write(cgroup.path().join("memory.current"), MEMORY_LIMIT.to_string()).unwrap();
     tokio::time::sleep(POLL_INTERVAL).await;

@@ -43,7 +43,7 @@ impl HttpMessage {
     }
 
     /// Returns the status code followed by the `cluster-reason` header.
-    pub fn outcome(&self) -> String {
+    pub fn status_and_reason(&self) -> String {
         format!("{} {}", self.status(), self.header("cluster-reason")).trim().to_owned()
     }
 

@@ -14,7 +14,7 @@ use crate::{Route, lock};
 #[tokio::test]
 async fn balancer_prefers_fewest_requests_then_local_task() {
     let mut proxy = TestProxy::new().await;
-    let local = proxy.add_manual_task("local").await;
+    let local = proxy.add_scripted_task("local").await;
     proxy.add_echo_service("web", [route("a.test")]).await;
     proxy.add_echo_task("other").await;
     proxy.set_tasks("web", &["web", "local", "other"]);
@@ -56,7 +56,7 @@ async fn unreachable_task_page_omits_the_task_id() {
     proxy.add_echo_service("web", [route("a.test")]).await;
     proxy.set_tasks("web", &["k3v9"]);
     let response = proxy.round_trip(GET).await;
-    assert_eq!(response.outcome(), "503 no-ready-task");
+    assert_eq!(response.status_and_reason(), "503 no-ready-task");
     assert!(response.text().contains("`port`") && !response.text().contains("k3v9"));
     assert!(lock(&proxy.backends.connect_attempts).len() <= 5);
 }
@@ -64,7 +64,7 @@ async fn unreachable_task_page_omits_the_task_id() {
 #[tokio::test]
 async fn only_safe_requests_are_retried_and_only_once() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let with_body = "GET / HTTP/1.1\nHost: a.test\nContent-Length: 1\n\nx";
     for (request, attempts) in
         [(GET, 2), (POST, 1), (with_body, 1), ("DELETE / HTTP/1.1\nHost: a.test\n\n", 1)]
@@ -74,7 +74,7 @@ async fn only_safe_requests_are_retried_and_only_once() {
         for _ in 0..attempts {
             task.accept().await.read_message().await;
         }
-        assert_eq!(client.read_message().await.outcome(), "502 task-closed");
+        assert_eq!(client.read_message().await.status_and_reason(), "502 task-closed");
         assert_eq!(std::mem::take(&mut *lock(&proxy.backends.connect_attempts)).len(), attempts);
     }
     for (sent, outcome) in
@@ -83,14 +83,14 @@ async fn only_safe_requests_are_retried_and_only_once() {
         let (mut client, mut connection) = proxy.start_request(&task, GET).await;
         connection.send(sent).await;
         drop(connection);
-        assert_eq!(client.read_message().await.outcome(), outcome);
+        assert_eq!(client.read_message().await.status_and_reason(), outcome);
     }
 }
 
 #[tokio::test]
 async fn task_closing_idle_connection_fails_no_request() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let (mut client, mut connection) = proxy.start_request(&task, GET).await;
     connection.send_ok().await;
     client.read_message().await;
@@ -129,7 +129,8 @@ async fn unwritten_body_is_replayed_on_next_connection() {
     // Prepare a connection on which reads stay pending and writes fail.
     let pending_reader = StreamReader::new(stream::pending::<io::Result<&[u8]>>());
     let (broken_writer, _) = tokio::io::duplex(1);
-    lock(&proxy.backends.prepared).push(Box::new(tokio::io::join(pending_reader, broken_writer)));
+    lock(&proxy.backends.injected_connections)
+        .push(Box::new(tokio::io::join(pending_reader, broken_writer)));
     assert_eq!(proxy.round_trip(POST).await.text(), "hi");
     assert_eq!(lock(&proxy.backends.connect_attempts).len(), 2);
 }

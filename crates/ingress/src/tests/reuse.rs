@@ -14,7 +14,7 @@ async fn respond(client: &mut RawPeer, connection: &mut RawPeer) {
 #[tokio::test]
 async fn late_unannounced_close_loses_no_post() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     tokio::spawn(async move {
         loop {
             let mut connection = task.accept().await;
@@ -25,14 +25,14 @@ async fn late_unannounced_close_loses_no_post() {
     });
     let mut client = proxy.client().await;
     for request in [POST, POST, GET, GET, POST].repeat(40) {
-        assert_eq!(client.round_trip(request).await.outcome(), "200");
+        assert_eq!(client.round_trip(request).await.status_and_reason(), "200");
     }
 }
 
 #[tokio::test]
 async fn posts_reuse_connections_only_while_keep_alive_is_proven() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let mut client = proxy.client().await;
     client.send(GET).await;
     let mut connection = task.accept().await;

@@ -14,7 +14,7 @@ use crate::{Ingress, ProxyOptions, Scheme, lock};
 #[tokio::test]
 async fn request_is_queued_until_next_task_is_ready() {
     let mut proxy = TestProxy::new().await;
-    let old = proxy.add_manual_service("web", [route("a.test")]).await;
+    let old = proxy.add_scripted_service("web", [route("a.test")]).await;
     let mut client = proxy.client().await;
     client.send(GET).await;
     let mut connection = old.accept().await;
@@ -40,10 +40,10 @@ async fn request_queue_is_bounded() {
         limits.queue_timeout = Duration::from_secs(3600);
     })
     .await;
-    proxy.change_service("new", |service| service.routes = vec![route("new.test")]);
+    proxy.update_service("new", |service| service.routes = vec![route("new.test")]);
     let response = proxy.get("new.test", "/").await;
     assert_eq!(
-        (response.outcome(), response.header("retry-after")),
+        (response.status_and_reason(), response.header("retry-after")),
         ("503 no-ready-task".into(), "5".into())
     );
     assert!(response.text().contains("clusterctl explain new"));
@@ -53,15 +53,15 @@ async fn request_queue_is_bounded() {
     let mut first = proxy.client().await;
     first.send(GET).await;
     wait_until(|| !proxy.ingress.in_flight_requests().is_empty()).await;
-    assert_eq!(proxy.round_trip(GET).await.outcome(), "503 no-ready-task");
-    proxy.change(|config| config.services.clear());
-    assert_eq!(first.read_message().await.outcome(), "503 no-ready-task");
+    assert_eq!(proxy.round_trip(GET).await.status_and_reason(), "503 no-ready-task");
+    proxy.update_config(|config| config.services.clear());
+    assert_eq!(first.read_message().await.status_and_reason(), "503 no-ready-task");
 }
 
 #[tokio::test]
 async fn removed_task_finishes_request_and_gets_no_more() {
     let mut proxy = TestProxy::new().await;
-    let old = proxy.add_manual_service("web", [route("a.test")]).await;
+    let old = proxy.add_scripted_service("web", [route("a.test")]).await;
     let (mut client, mut connection) = proxy.start_request(&old, GET).await;
     proxy.add_echo_task("new").await;
     proxy.set_tasks("web", &["new"]);
@@ -74,8 +74,8 @@ async fn removed_task_finishes_request_and_gets_no_more() {
 #[tokio::test]
 async fn streams_are_uncounted_and_drain_after_task_removal() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
-    proxy.change_service("web", |service| service.stream_drain_ms = 100);
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
+    proxy.update_service("web", |service| service.stream_drain_ms = 100);
     let (mut socket, mut socket_task) = proxy.start_request(&task, UPGRADE_REQUEST).await;
     socket_task.send(UPGRADE_RESPONSE).await;
     assert_eq!(socket.read_head().await.status(), 101);
@@ -85,7 +85,7 @@ async fn streams_are_uncounted_and_drain_after_task_removal() {
     assert!(proxy.ingress.in_flight_requests().is_empty());
 
     proxy.add_echo_service("other", [route("b.test")]).await;
-    proxy.change_service("web", |service| service.routes.push(route("c.test")));
+    proxy.update_service("web", |service| service.routes.push(route("c.test")));
     socket_task.send("still").await;
     assert_eq!(socket.read_bytes(5).await, b"still");
 
@@ -163,7 +163,7 @@ async fn shutdown_serves_backlog_and_closes_idle_connections() {
 #[tokio::test]
 async fn shutdown_returns_after_grace_period() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [route("a.test")]).await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let _request = proxy.start_request(&task, GET).await;
     let started_at = Instant::now();
     with_timeout(proxy.ingress.shutdown(Duration::from_millis(50))).await;
@@ -193,7 +193,7 @@ async fn one_service_cannot_fill_the_queue() {
             })
             .await;
             if waiting.len() == 2 {
-                assert_eq!(proxy.get("b.test", "/").await.outcome(), "503 no-ready-task");
+                assert_eq!(proxy.get("b.test", "/").await.status_and_reason(), "503 no-ready-task");
             }
         }
         proxy.set_tasks("busy", &["busy"]);

@@ -42,7 +42,7 @@ async fn most_specific_host_then_longest_path_wins() {
             (host.into(), path.into())
         );
     }
-    assert_eq!(client.get("only.w.test", "/").await.outcome(), "404 no-route");
+    assert_eq!(client.get("only.w.test", "/").await.status_and_reason(), "404 no-route");
     assert_eq!(lock(&proxy.backends.connect_attempts).len(), 5, "connections to tasks are reused");
 }
 
@@ -64,8 +64,8 @@ fn task_change_reuses_route_and_certificate_indexes() {
     config.services.remove("8");
     config.certificates.remove("8.test");
     let new = new.rebuild(config);
-    assert!(new.routes("8.test", true).is_empty() && new.identity("8.test").is_none());
-    assert!(Arc::ptr_eq(old.identity("9.test").unwrap(), new.identity("9.test").unwrap()));
+    assert!(new.routes("8.test", true).is_empty() && new.tls_identity("8.test").is_none());
+    assert!(Arc::ptr_eq(old.tls_identity("9.test").unwrap(), new.tls_identity("9.test").unwrap()));
 }
 
 #[tokio::test]
@@ -100,7 +100,7 @@ async fn strip_removes_the_route_prefix() {
 async fn tls_route_is_never_served_over_http() {
     let mut proxy = TestProxy::new().await;
     proxy.add_echo_service("web", [https_route("a.test")]).await;
-    assert_eq!(proxy.get("a.test", "/").await.outcome(), "503 no-certificate");
+    assert_eq!(proxy.get("a.test", "/").await.status_and_reason(), "503 no-certificate");
     proxy.add_certificate(&["a.test"]);
     let response = proxy.get("a.test:80", "/x?y").await;
     assert_eq!(
@@ -139,7 +139,7 @@ async fn acme_challenges_bypass_routing_and_access_rules() {
     let mut proxy = TestProxy::new().await;
     let restricted = Route { allow: vec!["10.0.0.0/8".parse().unwrap()], ..https_route("a.test") };
     proxy.add_echo_service("web", [restricted, route("plain.test")]).await;
-    proxy.change(|config| {
+    proxy.update_config(|config| {
         config.challenges.insert("token".into(), "token.thumb".into());
         config.paused.insert("a.test".into(), String::new());
     });
@@ -150,7 +150,7 @@ async fn acme_challenges_bypass_routing_and_access_rules() {
         );
     }
     let other = "/.well-known/acme-challenge/other";
-    assert_eq!(proxy.get("a.test", other).await.outcome(), "404 no-challenge");
+    assert_eq!(proxy.get("a.test", other).await.status_and_reason(), "404 no-challenge");
     assert_eq!(proxy.get("plain.test", other).await.header("task"), "web");
 }
 
@@ -171,20 +171,23 @@ async fn connection_serves_only_its_certificate_names() {
         assert!(error.contains("UnrecognisedName"), "{error}");
     }
     let mut client = proxy.tls_client("a.test").await;
-    assert_eq!(client.get("b.test", "/").await.outcome(), "200");
-    assert_eq!(client.get("c.test", "/").await.outcome(), "421 wrong-certificate");
+    assert_eq!(client.get("b.test", "/").await.status_and_reason(), "200");
+    assert_eq!(client.get("c.test", "/").await.status_and_reason(), "421 wrong-certificate");
     let mut client = proxy.tls_client("y.w.test").await;
-    assert_eq!(client.get("x.w.test", "/").await.outcome(), "200");
+    assert_eq!(client.get("x.w.test", "/").await.status_and_reason(), "200");
     assert_eq!(
-        client.get("y.w.test", "/").await.outcome(),
+        client.get("y.w.test", "/").await.status_and_reason(),
         "404 no-route",
         "`*` is for plain HTTP"
     );
 
     proxy.add_certificate(&["127.0.0.1"]);
-    assert_eq!(proxy.tls_client("127.0.0.1").await.get("127.0.0.1", "/").await.outcome(), "200");
+    assert_eq!(
+        proxy.tls_client("127.0.0.1").await.get("127.0.0.1", "/").await.status_and_reason(),
+        "200"
+    );
     let mut plain = RawPeer::new(tokio::net::TcpStream::connect(proxy.https).await.unwrap());
-    assert_eq!(plain.get("a.test", "/").await.outcome(), "400 bad-request");
+    assert_eq!(plain.get("a.test", "/").await.status_and_reason(), "400 bad-request");
 }
 
 #[tokio::test]
@@ -198,11 +201,11 @@ async fn renewal_serves_new_connections_and_keeps_old() {
     assert_eq!(old.get("a.test", "/").await.status(), 200);
 
     let mismatched_key = rcgen::KeyPair::generate().unwrap().serialize_pem();
-    proxy.change(|config| {
+    proxy.update_config(|config| {
         Arc::make_mut(config.certificates.get_mut("a.test").unwrap()).key_pem = mismatched_key
     });
     assert!(proxy.connect_tls("a.test", "http/1.1").await.is_err());
-    assert_eq!(proxy.get("a.test", "/").await.outcome(), "503 no-certificate");
+    assert_eq!(proxy.get("a.test", "/").await.status_and_reason(), "503 no-certificate");
 }
 
 #[tokio::test]

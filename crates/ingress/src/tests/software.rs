@@ -11,7 +11,7 @@ use nix::sched::{CloneFlags, unshare};
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::process::Command;
 
-use super::fixture::{ManualTask, TestProxy, route};
+use super::fixture::{ScriptedTask, TestProxy, route};
 use super::peer::with_timeout;
 use super::{GET, POST};
 
@@ -31,7 +31,7 @@ async fn posts_to_uwsgi_never_fail() {
     for clients in [1, 10] {
         let mut proxy = TestProxy::new().await;
         let listener =
-            proxy.add_manual_service("web", [route("a.test")]).await.0.into_std().unwrap();
+            proxy.add_scripted_service("web", [route("a.test")]).await.0.into_std().unwrap();
         let _uwsgi = Command::new(&uwsgi)
             .args(["--plugin", "python3", "--http-socket", "fd://0", "--threads", "4"])
             .args(["--eval", WSGI_APPLICATION])
@@ -43,7 +43,7 @@ async fn posts_to_uwsgi_never_fail() {
         join_all((0..clients).map(async |_| {
             let mut client = proxy.client().await;
             for request in [POST, POST, GET, POST].repeat(500 / clients) {
-                assert_eq!(client.round_trip(request).await.outcome(), "200");
+                assert_eq!(client.round_trip(request).await.status_and_reason(), "200");
             }
         }))
         .await;
@@ -63,7 +63,7 @@ async fn git(directory: &Path, arguments: &str, input: Stdio) -> Vec<u8> {
 }
 
 /// Accepts pushes to the repository `remote` over git's smart HTTP protocol.
-async fn serve_pushes(task: ManualTask, directory: &Path) {
+async fn serve_pushes(task: ScriptedTask, directory: &Path) {
     loop {
         let mut connection = task.accept().await;
         let request = connection.read_message().await;
@@ -100,7 +100,7 @@ async fn large_git_push_succeeds_when_http2_is_preferred() {
     let mut ip = Command::new(require("ip"));
     assert!(ip.args(["link", "set", "lo", "up", "mtu", "1500"]).status().await.unwrap().success());
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("git", [route("127.0.0.1")]).await;
+    let task = proxy.add_scripted_service("git", [route("127.0.0.1")]).await;
     proxy.add_certificate(&["127.0.0.1"]);
 
     let directory = tempfile::tempdir().unwrap();
@@ -113,7 +113,8 @@ async fn large_git_push_succeeds_when_http2_is_preferred() {
     for arguments in ["init -b main", "add large", "commit -m large"] {
         run(arguments).await;
     }
-    // A git that is not downgraded needs a large `postBuffer`, without which a push can hang (see docs/http.md).
+    // A git version that the proxy does not downgrade to HTTP/1.1 needs a large `postBuffer`, without which a push can
+    // hang (see docs/http.md).
     let mut cases = vec![("git/2", "32m", "HTTP/2"); 2];
     if run("version").await == b"git version 2.39.5\n" {
         cases.push(("git/2.39.5", "1m", "HTTP/1.1"));

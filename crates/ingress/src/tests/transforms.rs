@@ -38,8 +38,8 @@ async fn forwarding_headers_are_replaced_unless_peer_is_trusted() {
     ];
     assert_eq!(headers_received_by_task(&proxy).await, replaced);
 
-    proxy.change(|config| config.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()]);
-    proxy.change_service("web", |service| service.routes[0].tls = TlsMode::Required);
+    proxy.update_config(|config| config.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()]);
+    proxy.update_service("web", |service| service.routes[0].tls = TlsMode::Required);
     let kept = [
         "forwarded: for=192.0.2.1",
         "host: a.test:8080",
@@ -62,7 +62,10 @@ async fn hop_by_hop_headers_are_removed_and_rules_applied() {
     let request_headers = rules([("a", "ours"), ("b", ""), ("content-length", "9")]);
     let response_headers = rules([("c", "ours"), ("server", ""), ("bad name", "x")]);
     let task = proxy
-        .add_manual_service("web", [Route { request_headers, response_headers, ..route("a.test") }])
+        .add_scripted_service(
+            "web",
+            [Route { request_headers, response_headers, ..route("a.test") }],
+        )
         .await;
     let mut client = proxy.client().await;
     client.send("GET / HTTP/1.1\nHost: a.test\nA: 1\nA: 2\nB: 1\nConnection: hop, x-real-ip, a\nHop: 1\nKeep-Alive: 1\nTE: gzip\nProxy-Authorization: x\n\n").await;
@@ -121,12 +124,12 @@ async fn proxy_header_is_required_exactly_from_trusted_peers() {
     let mut proxy = TestProxy::new().await;
     proxy.add_echo_service("web", [route("a.test")]).await;
     proxy.add_certificate(&["a.test"]);
-    proxy.change(|config| config.proxy_protocol = true);
+    proxy.update_config(|config| config.proxy_protocol = true);
     let with_header = "PROXY TCP4 192.0.2.1 192.0.2.9 5000 80\nGET / HTTP/1.1\nHost: a.test\nX-Forwarded-For: 10.0.0.1\n\n";
     assert_eq!(proxy.round_trip(with_header).await.status(), 400);
     assert_eq!(proxy.round_trip(GET).await.status(), 200);
 
-    proxy.change(|config| config.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()]);
+    proxy.update_config(|config| config.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()]);
     assert_eq!(proxy.round_trip(with_header).await.header("got-x-forwarded-for"), "192.0.2.1");
     let mut without_header = proxy.client().await;
     without_header.send(GET).await;
@@ -145,7 +148,8 @@ fn request_accepting(encodings: &str) -> String {
 #[tokio::test]
 async fn only_eligible_text_responses_are_compressed() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [Route { compress: true, ..route("a.test") }]).await;
+    let task =
+        proxy.add_scripted_service("web", [Route { compress: true, ..route("a.test") }]).await;
     let html = "200 OK\nContent-Type: text/html; charset=utf-8";
     for (accepted, head, length, expected) in [
         ("gzip, br, zstd", html, 600_000, "zstd"),
@@ -187,7 +191,8 @@ async fn only_eligible_text_responses_are_compressed() {
 #[tokio::test]
 async fn compression_flushes_partial_output() {
     let mut proxy = TestProxy::new().await;
-    let task = proxy.add_manual_service("web", [Route { compress: true, ..route("a.test") }]).await;
+    let task =
+        proxy.add_scripted_service("web", [Route { compress: true, ..route("a.test") }]).await;
     let (mut client, mut connection) = proxy.start_request(&task, &request_accepting("gzip")).await;
     connection.send("HTTP/1.1 200 OK\nContent-Type: application/x-ndjson\n\nfirst").await;
     assert_eq!(client.read_head().await.header("content-encoding"), "gzip");
@@ -202,7 +207,7 @@ async fn compression_flushes_partial_output() {
 async fn real_ip_is_overwritten_from_trusted_forwarded_for() {
     let mut proxy = TestProxy::new().await;
     proxy.add_echo_service("web", [route("a.test")]).await;
-    proxy.change(|config| config.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()]);
+    proxy.update_config(|config| config.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()]);
     for (hops, real) in [("X-Forwarded-For: 192.0.2.1\n", "192.0.2.1"), ("", "10.0.0.1")] {
         let request = format!("GET / HTTP/1.1\nHost: a.test\nX-Real-IP: 10.0.0.1\n{hops}\n");
         assert_eq!(proxy.round_trip(&request).await.header("got-x-real-ip"), real);
@@ -214,7 +219,7 @@ async fn secure_websocket_behind_traefik_is_not_redirected() {
     let mut proxy = TestProxy::new().await;
     proxy.add_echo_service("web", [Route { tls: TlsMode::Required, ..route("a.test") }]).await;
     proxy.add_certificate(&["a.test"]);
-    proxy.change(|config| config.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()]);
+    proxy.update_config(|config| config.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()]);
     for (proto, status) in [("wss", 200), ("ws", 308)] {
         let request = format!("GET / HTTP/1.1\nHost: a.test\nX-Forwarded-Proto: {proto}\n\n");
         assert_eq!(proxy.round_trip(&request).await.status(), status, "{proto}");

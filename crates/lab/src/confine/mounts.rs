@@ -33,16 +33,16 @@ pub(super) fn restrict_mounts(data_dir: &Path, program: &Path) -> io::Result<()>
         .filter_map(|name| Some((name, open_path(&Path::new("/dev").join(name)).ok()?)))
         .collect();
     let private_dirs: Vec<PathBuf> =
-        required.iter().filter_map(|(path, _)| outermost_private_dir(path)).collect();
+        required.iter().filter_map(|(path, _)| outermost_inaccessible_dir(path)).collect();
     make_read_only(Path::new("/"))?;
 
-    let covered: Vec<&Path> = HIDDEN_DIRS.into_iter().chain(TEMP_DIRS).map(Path::new).collect();
-    let covered = covered.into_iter().filter(|dir| dir.is_dir());
-    let mut covered: Vec<&Path> =
-        covered.chain(private_dirs.iter().map(PathBuf::as_path)).collect();
-    covered.sort_unstable();
-    covered.dedup_by(|inner, outer| inner.starts_with(*outer));
-    for dir in &covered {
+    let masked_dirs: Vec<&Path> = HIDDEN_DIRS.into_iter().chain(TEMP_DIRS).map(Path::new).collect();
+    let masked_dirs = masked_dirs.into_iter().filter(|dir| dir.is_dir());
+    let mut masked_dirs: Vec<&Path> =
+        masked_dirs.chain(private_dirs.iter().map(PathBuf::as_path)).collect();
+    masked_dirs.sort_unstable();
+    masked_dirs.dedup_by(|inner, outer| inner.starts_with(*outer));
+    for dir in &masked_dirs {
         let mode = if TEMP_DIRS.iter().any(|temp_dir| Path::new(temp_dir) == *dir) {
             "mode=1777"
         } else {
@@ -51,11 +51,11 @@ pub(super) fn restrict_mounts(data_dir: &Path, program: &Path) -> io::Result<()>
         mount_tmpfs(dir, mode)?;
     }
     for (path, fd) in &required {
-        let is_covered = covered.iter().any(|dir| path.starts_with(dir));
-        if is_covered {
+        let is_masked = masked_dirs.iter().any(|dir| path.starts_with(dir));
+        if is_masked {
             create_mount_point(path, fd)?;
         }
-        if is_covered || *path == data_dir {
+        if is_masked || *path == data_dir {
             bind_mount(fd, path)?;
         }
     }
@@ -78,7 +78,7 @@ fn open_path(path: &Path) -> io::Result<OwnedFd> {
 }
 
 /// Returns the outermost ancestor of `path` that other users may not traverse.
-fn outermost_private_dir(path: &Path) -> Option<PathBuf> {
+fn outermost_inaccessible_dir(path: &Path) -> Option<PathBuf> {
     let is_private =
         |dir: &&Path| fs::metadata(dir).is_ok_and(|dir| dir.permissions().mode() & 0o001 == 0);
     path.ancestors().skip(1).filter(is_private).last().map(Path::to_owned)

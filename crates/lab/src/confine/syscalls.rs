@@ -113,7 +113,7 @@ const ALLOWED: &[c_long] = numbers! {
 
 /// Legacy system calls, for which newer architectures have only a replacement.
 #[cfg(target_arch = "x86_64")]
-const OLDER: &[c_long] = numbers! {
+const LEGACY_ALLOWED: &[c_long] = numbers! {
     SYS_access SYS_alarm SYS_arch_prctl SYS_creat SYS_dup2 SYS_epoll_create
     SYS_epoll_ctl_old SYS_epoll_wait SYS_epoll_wait_old SYS_eventfd SYS_fchmodat2 SYS_fork
     SYS_futimesat SYS_get_thread_area SYS_getdents SYS_getpgrp SYS_getrlimit
@@ -123,12 +123,12 @@ const OLDER: &[c_long] = numbers! {
     SYS_time SYS_unlink SYS_utime SYS_utimes SYS_vfork
 };
 #[cfg(not(target_arch = "x86_64"))]
-const OLDER: &[c_long] = &[];
+const LEGACY_ALLOWED: &[c_long] = &[];
 
 #[cfg(target_arch = "x86_64")]
-const ARCHITECTURE: u32 = 0xc000_003e;
+const AUDIT_ARCH: u32 = 0xc000_003e;
 #[cfg(target_arch = "aarch64")]
-const ARCHITECTURE: u32 = 0xc000_00b7;
+const AUDIT_ARCH: u32 = 0xc000_00b7;
 
 /// Offsets in `struct seccomp_data`: the system call number, the architecture, and the arguments of 8 bytes each.
 const NUMBER_OFFSET: u32 = 0;
@@ -190,7 +190,7 @@ fn compile_condition(argument: u32, condition: &ArgCondition) -> Vec<sock_filter
 fn build_filter() -> Vec<sock_filter> {
     let mut filter = vec![
         instruction(LOAD, ARCH_OFFSET, 0, 0),
-        instruction(JUMP_IF_EQUAL, ARCHITECTURE, 1, 0),
+        instruction(JUMP_IF_EQUAL, AUDIT_ARCH, 1, 0),
         instruction(RETURN, SECCOMP_RET_KILL_PROCESS, 0, 0),
         instruction(LOAD, NUMBER_OFFSET, 0, 0),
     ];
@@ -200,7 +200,7 @@ fn build_filter() -> Vec<sock_filter> {
         filter.push(instruction(JUMP_IF_EQUAL, *call as u32, 0, body.len() as u8));
         filter.extend(body);
     }
-    for call in ALLOWED.iter().chain(OLDER) {
+    for call in ALLOWED.iter().chain(LEGACY_ALLOWED) {
         filter.extend([instruction(JUMP_IF_EQUAL, *call as u32, 0, 1), ALLOW]);
     }
     filter.push(deny(EPERM));

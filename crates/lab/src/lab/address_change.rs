@@ -40,7 +40,7 @@ impl Lab {
             let address = updated.address;
             *state.node_mut(node)? = updated;
             write_hosts(driver.paths, state)?;
-            port_forward::restart_exposed_ports(driver, state)?;
+            port_forward::restart_all_port_forwarders(driver, state)?;
             Ok(address)
         })
     }

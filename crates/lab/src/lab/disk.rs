@@ -13,7 +13,7 @@ const MAX_RESIZE_ATTEMPTS: u32 = 20;
 
 impl Lab {
     /// Returns whether the lab's disks have a size limit, which is required to fill them.
-    pub fn has_bounded_disks(&self) -> Result<bool> {
+    pub fn has_size_limited_disks(&self) -> Result<bool> {
         Ok(self.load()?.disk.is_some())
     }
 
@@ -31,7 +31,7 @@ impl Lab {
     }
 
     /// Undoes [`Lab::fill_disk`].
-    pub fn free_disk(&self, node: &str) -> Result<()> {
+    pub fn restore_disk_size(&self, node: &str) -> Result<()> {
         let size = self.disk_size(node)?;
         self.resize(node, size)
     }

@@ -27,7 +27,7 @@ impl Lab {
 
     /// Powers the node on with its existing data. Succeeds if the node is already on.
     pub fn start(&self, node: &str) -> Result<()> {
-        self.update_offline(|driver, state| {
+        self.update_without_network_check(|driver, state| {
             if state.node(node)?.running_init().is_some() {
                 return Ok(());
             }
@@ -55,34 +55,34 @@ impl Lab {
     /// Freezes every process of the node.
     pub fn pause(&self, node: &str) -> Result<()> {
         self.require_running(node)?;
-        self.cgroups.freeze(&self.name, node, true)
+        self.cgroups.set_frozen(&self.name, node, true)
     }
 
     /// Undoes [`Lab::pause`].
     pub fn resume(&self, node: &str) -> Result<()> {
         self.require_running(node)?;
-        self.cgroups.freeze(&self.name, node, false)
+        self.cgroups.set_frozen(&self.name, node, false)
     }
 
     /// Partitions the node from all peers by silently dropping its traffic.
-    pub fn cut(&self, node: &str) -> Result<()> {
-        self.add_cuts(vec![
+    pub fn partition(&self, node: &str) -> Result<()> {
+        self.add_partitions(vec![
             PartitionRule::Node { node: node.to_owned(), direction: LinkDirection::In },
             PartitionRule::Node { node: node.to_owned(), direction: LinkDirection::Out },
         ])
     }
 
     /// Drops the node's traffic in one direction only.
-    pub fn cut_one_way(&self, node: &str, direction: LinkDirection) -> Result<()> {
-        self.add_cuts(vec![PartitionRule::Node { node: node.to_owned(), direction }])
+    pub fn partition_one_way(&self, node: &str, direction: LinkDirection) -> Result<()> {
+        self.add_partitions(vec![PartitionRule::Node { node: node.to_owned(), direction }])
     }
 
     /// Drops the traffic from `from` to `to`. Either endpoint may be `client`.
-    pub fn cut_link(&self, from: &str, to: &str) -> Result<()> {
-        self.add_cuts(vec![PartitionRule::Link { from: from.to_owned(), to: to.to_owned() }])
+    pub fn partition_link(&self, from: &str, to: &str) -> Result<()> {
+        self.add_partitions(vec![PartitionRule::Link { from: from.to_owned(), to: to.to_owned() }])
     }
 
-    fn add_cuts(&self, cuts: Vec<PartitionRule>) -> Result<()> {
+    fn add_partitions(&self, cuts: Vec<PartitionRule>) -> Result<()> {
         self.update(|driver, state| {
             for cut in cuts {
                 let endpoints = match &cut {
@@ -132,9 +132,9 @@ impl Lab {
 
     /// Starts the agent and waits up to `timeout` for it to exit. Returns its exit status, or `None` if it is still
     /// running.
-    pub fn try_start_agent(&self, node: &str, timeout: Duration) -> Result<Option<String>> {
+    pub fn start_agent_until_exit(&self, node: &str, timeout: Duration) -> Result<Option<String>> {
         self.require_running(node)?;
-        self.with_driver(|driver| driver.try_start_agent(node, timeout))
+        self.with_driver(|driver| driver.start_agent_until_exit(node, timeout))
     }
 
     /// Starts the agent of a running node. Succeeds if the agent is already running.

@@ -18,13 +18,13 @@ const MAX_DELAY_MS: u32 = 60_000;
 impl Lab {
     /// Applies `link` to the node's traffic in both directions, replacing its previous node-wide shaping. [`Lab::heal`]
     /// removes the shaping.
-    pub fn shape(&self, node: &str, link: LinkShaping) -> Result<()> {
+    pub fn shape_traffic(&self, node: &str, link: LinkShaping) -> Result<()> {
         let rule = |direction| ShapingRule { node: node.to_owned(), direction, peer: None, link };
         self.add_shaping_rules(node, vec![rule(LinkDirection::In), rule(LinkDirection::Out)])
     }
 
-    /// Same as [`Lab::shape`], but for one direction and, optionally, one peer (a node or `client`).
-    pub fn shape_one_way(
+    /// Same as [`Lab::shape_traffic`], but for one direction and, optionally, one peer (a node or `client`).
+    pub fn shape_traffic_one_way(
         &self,
         node: &str,
         direction: LinkDirection,
@@ -47,19 +47,19 @@ impl Lab {
                 if let Some(peer) = rule.peer.as_deref().filter(|peer| *peer != CLIENT) {
                     state.node(peer)?;
                 }
-                state.shapes.retain(|old| !old.same_lane(&rule));
+                state.shapes.retain(|old| !old.has_same_target(&rule));
                 state.shapes.push(rule);
             }
             self.reconcile_relay(state, node)
         })
     }
 
-    /// Reconciles the node's switch port with its shaping rules: through a relay if there are any, and directly on the
-    /// bridge otherwise.
+    /// Reconnects the node's switch port according to `state.shapes`, the lab's shaping rules. The port goes through a
+    /// relay if the node has rules, and directly to the bridge otherwise.
     pub(crate) fn reconcile_relay(&self, state: &mut LabState, node: &str) -> Result<()> {
         if let Some(old) = state.relays.remove(node) {
             old.kill()?;
-            wait_for(RELAY_EXIT_TIMEOUT, || (!old.alive()).then_some(()));
+            wait_for(RELAY_EXIT_TIMEOUT, || (!old.is_alive()).then_some(()));
         }
         let lanes: Vec<LaneRule> = state
             .shapes

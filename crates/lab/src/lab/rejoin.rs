@@ -17,7 +17,7 @@ impl Lab {
     /// Wipes the disk of a node that was removed from the cluster, and powers it on to join as a new node. Fails if the
     /// node is still a member, because it may hold the only copy of its data.
     pub fn wipe_and_rejoin(&self, node: &str) -> Result<()> {
-        self.update_offline(|driver, state| {
+        self.update_without_network_check(|driver, state| {
             self.restore_network(driver, state)?;
             let role = state.node(node)?.role;
             if self.member_names(state)?.iter().any(|member| member == node) {

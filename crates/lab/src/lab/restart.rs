@@ -18,7 +18,7 @@ impl Lab {
     /// Powers on every stopped node with its existing data, and restarts exited agents. Returns the names of the
     /// affected nodes.
     pub fn start_all(&self) -> Result<Vec<String>> {
-        self.update_offline(|driver, state| {
+        self.update_without_network_check(|driver, state| {
             self.restore_network(driver, state)?;
             let names: Vec<String> = state.nodes.iter().map(|node| node.name.clone()).collect();
             let mut started = Vec::new();
@@ -30,7 +30,7 @@ impl Lab {
                 }
                 started.push(name);
             }
-            port_forward::restore_exposed_ports(driver, state)?;
+            port_forward::restart_dead_port_forwarders(driver, state)?;
             Ok(started)
         })
     }
@@ -65,9 +65,10 @@ impl Lab {
         if state.nodes.iter().any(has_lost_disk) {
             return Err(LabError::DisksLost { name: self.name.clone() });
         }
-        teardown::power_off(self, Some(state))?;
+        teardown::stop_processes_and_network(self, Some(state))?;
         state.nodes.iter_mut().for_each(|node| node.init = None);
         state.forwarders.clear();
+        // The reboot removed all network partitions (`cuts`) and link shaping rules (`shapes`).
         state.cuts.clear();
         state.shapes.clear();
         state.relays.clear();
@@ -76,11 +77,11 @@ impl Lab {
     }
 }
 
-/// Restarts the agent if it has exited, and returns whether it had.
+/// Restarts the node's daemon if it has exited. Returns whether it was restarted.
 fn restart_if_exited(driver: &NodeDriver<'_>, node: &str) -> Result<bool> {
-    let exited = driver.agent_exit(node).is_some();
+    let exited = driver.agent_exit_status(node).is_some();
     if exited {
-        driver.try_start_agent(node, Duration::ZERO)?;
+        driver.start_agent_until_exit(node, Duration::ZERO)?;
     }
     Ok(exited)
 }

@@ -1,4 +1,4 @@
-//! Waits for restarted nodes to become ready.
+//! Waits for restarted nodes to become ready. A node's *agent* is its manager or worker daemon.
 
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::Lab;
 use crate::daemons::manager_address;
 use crate::error::{LabError, Result};
-use crate::init::exit_record;
+use crate::init::format_exit_status;
 use crate::readiness;
 use crate::role::NodeRole;
 use crate::state::{LabNode, LabState};
@@ -35,14 +35,14 @@ impl Lab {
         loop {
             let mut waiting = Vec::new();
             for name in report.unresponsive {
-                if let Some(status) = self.agent_exit(&name)? {
+                if let Some(status) = self.agent_exit_status(&name)? {
                     // The daemons log the reason for their exit as their last line.
                     let last_line = self.paths.log_tail(&name, 1);
                     let reason = last_line.strip_prefix("error: ").unwrap_or(&last_line).to_owned();
                     // A manager that learns of its removal while it is running shuts down gracefully, with code 0.
                     let is_manager = matches!(state.node(&name)?.role, NodeRole::Manager);
-                    let is_removed = status == exit_record(REMOVED_EXIT_CODE)
-                        || (is_manager && status == exit_record(0));
+                    let is_removed = status == format_exit_status(REMOVED_EXIT_CODE)
+                        || (is_manager && status == format_exit_status(0));
                     report.exited.push(LabError::AgentExited {
                         node: name,
                         status,
@@ -61,8 +61,8 @@ impl Lab {
         }
     }
 
-    /// Probes the node directly. Its state in the cluster may be stale: until its lease expires, it is the state from
-    /// before the power-off.
+    /// Probes the node directly instead of querying the cluster. Until the node's lease expires, the cluster still
+    /// reports the state from before the power-off.
     fn is_ready(&self, state: &LabState, node: &LabNode) -> Result<bool> {
         match node.role {
             // A manager listens once it has loaded its state.

@@ -1,4 +1,5 @@
-//! Reports the nodes of a lab and their states.
+//! Reports the nodes of a lab and their states. A node's *agent* is its manager or worker daemon. In the lab's state,
+//! `cuts` are network partitions and `shapes` are link shaping rules.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -58,7 +59,7 @@ impl Lab {
     }
 
     /// Returns whether `up` has finished. A lab whose `up` was interrupted can only be removed.
-    pub fn is_complete(&self) -> Result<bool> {
+    pub fn is_fully_created(&self) -> Result<bool> {
         Ok(self.load()?.complete)
     }
 
@@ -74,8 +75,9 @@ impl Lab {
         if node.running_init().is_none() {
             return Ok(row(NodeState::Stopped, None));
         }
-        let pid =
-            self.with_driver(|driver| driver.agent(&self.name, &node.name))?.map(|agent| agent.pid);
+        let pid = self
+            .with_driver(|driver| driver.find_agent_process(&self.name, &node.name))?
+            .map(|agent| agent.pid);
         let summary = if self.cgroups.is_frozen(&self.name, &node.name) {
             NodeState::Paused
         } else if state.cuts.iter().any(|cut| cut.involves(&node.name)) {

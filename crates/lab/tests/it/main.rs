@@ -54,7 +54,7 @@ impl LabFixture {
              esac",
         );
         let mut options = LabOptions::new(name, bin);
-        options.base = dir.path().join("labs");
+        options.labs_dir = dir.path().join("labs");
         (LabOptions { managers: 1, workers: 2, ready_timeout: HANG_TIMEOUT, ..options }, dir)
     }
 
@@ -202,7 +202,7 @@ fn agent_can_be_killed_and_restarted_alone() {
     });
     lab.kill_agent("worker-1").unwrap();
     assert_eq!(fixture.state_of("worker-1"), NodeState::AgentDown);
-    assert_eq!(lab.agent_exit("worker-1").unwrap().as_deref(), Some("killed by SIGKILL"));
+    assert_eq!(lab.agent_exit_status("worker-1").unwrap().as_deref(), Some("killed by SIGKILL"));
     let survivors = lab.processes("worker-1").unwrap();
     assert!(
         survivors.iter().any(|process| process.name == "sleep"),
@@ -228,7 +228,7 @@ fn paused_or_partitioned_node_is_unreachable_until_restored() {
     lab.resume("worker-2").unwrap();
     assert!(responds("client"));
 
-    lab.cut("worker-2").unwrap();
+    lab.partition("worker-2").unwrap();
     assert_eq!(fixture.state_of("worker-2"), NodeState::Cut);
     assert!(!responds("client"));
     assert!(fixture.responds("client", "10.77.0.21:80", "worker-1"));
@@ -236,11 +236,11 @@ fn paused_or_partitioned_node_is_unreachable_until_restored() {
     assert!(responds("client"));
     assert_eq!(fixture.state_of("worker-2"), NodeState::Running);
 
-    lab.cut_one_way("worker-2", LinkDirection::Out).unwrap();
+    lab.partition_one_way("worker-2", LinkDirection::Out).unwrap();
     assert!(!responds("client"));
     lab.heal("worker-2").unwrap();
 
-    lab.cut_link("client", "worker-2").unwrap();
+    lab.partition_link("client", "worker-2").unwrap();
     assert!(!responds("client"));
     assert!(responds("worker-1"));
     lab.heal("worker-2").unwrap();
@@ -312,7 +312,7 @@ fn failed_up_reports_cause_and_cleans_up() {
     write_script(&options.bin_dir.join("cluster-worker"), "echo no disk; exit 3");
     let error = Lab::up(&options).unwrap_err().to_string();
     assert!(error.contains("exited with code 3") && error.contains("no disk"), "{error}");
-    assert_eq!(Lab::leftovers_in(&options.base, "lt-fail").unwrap(), Vec::<String>::new());
+    assert_eq!(Lab::leftovers_in(&options.labs_dir, "lt-fail").unwrap(), Vec::<String>::new());
     options.workers = 1000;
     assert!(Lab::up(&options).unwrap_err().to_string().contains("give 0 to 200"));
     drop(dir);
@@ -322,7 +322,7 @@ fn failed_up_reports_cause_and_cleans_up() {
 fn existing_lab_can_be_opened_but_not_recreated() {
     let fixture = LabFixture::up("lt-open");
     let (options, _dir) = LabFixture::options("lt-open");
-    let again = LabOptions { base: fixture.base(), ..options };
+    let again = LabOptions { labs_dir: fixture.base(), ..options };
     assert!(Lab::up(&again).unwrap_err().to_string().contains("already up"));
     let opened = Lab::open_in(&fixture.base(), "lt-open").unwrap();
     assert_eq!(opened.status().unwrap().len(), 3);
@@ -346,12 +346,13 @@ fn link_shaping_delays_and_drops_traffic() {
         started.elapsed()
     };
     // A probe takes two round trips: one for the handshake and one for the response.
-    lab.shape("worker-1", LinkShaping { delay_ms: 60, ..LinkShaping::default() }).unwrap();
+    lab.shape_traffic("worker-1", LinkShaping { delay_ms: 60, ..LinkShaping::default() }).unwrap();
     assert_eq!(fixture.state_of("worker-1"), NodeState::Degraded);
     let slow = time_probe("10.77.0.21:80");
     assert!(slow >= Duration::from_millis(240), "{slow:?}");
     // This delay exceeds the probe's timeout, so a response proves that the delay was removed.
-    lab.shape("worker-1", LinkShaping { delay_ms: 1000, ..LinkShaping::default() }).unwrap();
+    lab.shape_traffic("worker-1", LinkShaping { delay_ms: 1000, ..LinkShaping::default() })
+        .unwrap();
     lab.heal("worker-1").unwrap();
     fixture.eventually("the delay is gone", || {
         fixture.responds("client", "10.77.0.21:80", "worker-1")
@@ -360,7 +361,7 @@ fn link_shaping_delays_and_drops_traffic() {
 
     // Drop all traffic from the worker to the client. The other worker can still reach it.
     let total_loss = LinkShaping { loss_ppm: 1_000_000, ..LinkShaping::default() };
-    lab.shape_one_way("worker-1", LinkDirection::Out, Some("client"), total_loss).unwrap();
+    lab.shape_traffic_one_way("worker-1", LinkDirection::Out, Some("client"), total_loss).unwrap();
     assert!(!fixture.responds("client", "10.77.0.21:80", "worker-1"));
     assert!(fixture.responds("worker-2", "10.77.0.21:80", "worker-1"));
 
@@ -371,7 +372,7 @@ fn link_shaping_delays_and_drops_traffic() {
         fixture.responds("worker-2", "10.77.0.21:80", "worker-1")
     });
     assert!(!fixture.responds("client", "10.77.0.21:80", "worker-1"));
-    lab.cut("worker-1").unwrap();
+    lab.partition("worker-1").unwrap();
     assert!(!fixture.responds("worker-2", "10.77.0.21:80", "worker-1"));
     lab.heal("worker-1").unwrap();
     fixture.eventually("it responds", || fixture.responds("client", "10.77.0.21:80", "worker-1"));
@@ -380,7 +381,7 @@ fn link_shaping_delays_and_drops_traffic() {
 #[test]
 fn agent_can_be_paused_and_disk_filled() {
     let (mut options, dir) = LabFixture::options("lt-disk");
-    options.disk = Some(64 << 20);
+    options.disk_bytes = Some(64 << 20);
     let lab = Lab::up(&options).unwrap_or_else(|error| panic!("{error}"));
     let fixture = LabFixture { lab: Some(lab), name: "lt-disk".to_owned(), dir };
     let lab = fixture.lab();
@@ -401,7 +402,7 @@ fn agent_can_be_paused_and_disk_filled() {
     fs::remove_file(&file).unwrap();
     lab.fill_disk("worker-1").unwrap();
     assert!(!write(), "a write to a full disk must fail");
-    lab.free_disk("worker-1").unwrap();
+    lab.restore_disk_size("worker-1").unwrap();
     assert!(write());
     // The disk survives a power-off.
     lab.kill("worker-1").unwrap();

@@ -37,7 +37,7 @@ fn lab_restarts_after_host_reboot() {
     let web = lab.expose("127.0.0.1:0".parse().unwrap(), 80).unwrap().to_string();
     let context = || fs::read_to_string(lab.context_file()).unwrap();
     let before = context();
-    lab.cut("worker-1").unwrap();
+    lab.partition("worker-1").unwrap();
     simulate_host_reboot(lab);
     assert!(lab.status().unwrap().iter().all(|node| node.state == NodeState::Stopped));
     let error = lab.kill("worker-1").unwrap_err().to_string();
@@ -84,7 +84,7 @@ fn exited_agent_is_reported_with_last_log_line() {
 #[test]
 fn in_memory_disks_are_lost_after_reboot() {
     let (mut options, dir) = LabFixture::options("lt-lost");
-    options.disk = Some(64 << 20);
+    options.disk_bytes = Some(64 << 20);
     let lab = Lab::up(&options).unwrap_or_else(|error| panic!("{error}"));
     let fixture = LabFixture { lab: Some(lab), name: "lt-lost".to_owned(), dir };
     let lab = fixture.lab();

@@ -72,7 +72,7 @@ impl UserAuthorizer {
         raft: &RaftNode,
         peer: &TlsPeer,
     ) -> Result<(), ApiError> {
-        let read = raft.read_index().await;
+        let read = raft.linearizable_read().await;
         read.map_err(|error| ApiError::new(Code::NoLeader, error_chain(&error)))?;
         if self.is_authorized(peer) { Ok(()) } else { Err(revoked_error(peer)) }
     }
@@ -80,7 +80,8 @@ impl UserAuthorizer {
     /// Returns a future that completes when the administrator is no longer authorized.
     pub fn wait_until_revoked(&self, peer: TlsPeer) -> impl Future<Output = ()> + Send + use<> {
         let mut users = self.clone();
-        // Check now, not on the first poll: the user may have been revoked by then.
+        // Check now, not on the first poll. A user who is revoked in between would be mistaken for a new user, and
+        // would keep the connection until `NEW_USER_TIMEOUT`.
         let is_known = self.is_authorized(&peer);
         async move {
             let is_known = is_known

@@ -104,7 +104,7 @@ impl CaRpc for CaService {
         let view = self.context.read(false).await?;
         let cluster = lookup::cluster(&view.state)?;
         let ok = Ok(Response::new(ConfirmTrustResponse {}));
-        let Some(rotation) = view.state.rotation() else { return ok };
+        let Some(rotation) = view.state.ca_rotation() else { return ok };
         if !peer.is_issued_by(&cluster.ca_certificate) {
             let message = "the certificate shown is not one of the new CA: renew it first";
             return Err(ApiError::new(Code::CaNotNow, message).into());
@@ -117,6 +117,7 @@ impl CaRpc for CaService {
         let trusted = request.into_inner().ca_digests;
         let new = digest(&cluster.ca_certificate)?;
         let old = digest(&rotation.old_certificate)?;
+        // A node that still trusts the old CA has only completed the reissue phase.
         let phase = match trusted.contains(&old) {
             _ if !trusted.contains(&new) => return ok,
             true => CaPhase::Reissue,
@@ -181,8 +182,8 @@ async fn join(context: &ManagerContext, request: JoinRequest) -> Result<JoinResp
     let ca_key = SecretPem::new(cluster.ca_key.expose());
     let derived_id = NodeId(derive_node_id(&ca_key, &request.name, &request.csr_der));
     // A removed node that joins again gets a new id. A manager is registered later, by `JoinGroup`.
-    let is_new = role == Role::Manager || view.state.is_revoked(derived_id);
-    let node_id = if is_new { NodeId(random_id()) } else { derived_id };
+    let needs_random_id = role == Role::Manager || view.state.is_revoked(derived_id);
+    let node_id = if needs_random_id { NodeId(random_id()) } else { derived_id };
     let subject =
         Subject { role, node_id: node_id.to_string(), cluster_id: cluster.id.to_string() };
     let chain = sign(&view.state, &request.csr_der, &subject)?;
@@ -248,8 +249,10 @@ fn check_clock(remote_ms: u64, validity_s: u64) -> Result<(), ApiError> {
     if remote_ms == 0 || skew_ms <= CLOCK_SKEW_MAX_MS.min(lifetime_ms) {
         return Ok(());
     }
-    let (skew, direction) =
-        (duration::exact(skew_ms / 1000 * 1000), if is_ahead { "ahead of" } else { "behind" });
+    let (skew, direction) = (
+        duration::format_exact(skew_ms / 1000 * 1000),
+        if is_ahead { "ahead of" } else { "behind" },
+    );
     let message = format!("the joining machine's clock is {skew} {direction} the manager's");
     Err(ApiError::new(Code::ClockOff, message))
 }

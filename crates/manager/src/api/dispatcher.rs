@@ -56,7 +56,7 @@ impl Dispatcher for DispatcherService {
         request: Request<Streaming<pb::PublishLogsRequest>>,
     ) -> Result<Response<pb::PublishLogsResponse>, Status> {
         let node = node_of(&request)?;
-        self.context.dispatch.logs.publish(node, request.into_inner()).await?;
+        self.context.dispatch.logs.forward_worker_lines(node, request.into_inner()).await?;
         Ok(Response::new(pb::PublishLogsResponse {}))
     }
 

@@ -92,7 +92,7 @@ impl Peer for PeerService {
         };
         let mut response =
             Response::<Self::CollectLogsStream>::new(Box::pin(response_stream(scope, gathered)));
-        coverage::write_header(response.metadata_mut(), &logs.local_workers(&subject));
+        coverage::write_workers_header(response.metadata_mut(), &logs.local_workers(&subject));
         scope.spawn("collect lines", OnError::Log, logs.collect(subject, request, lines));
         Ok(response)
     }
@@ -228,7 +228,7 @@ async fn receive_reports(
     sender: mpsc::Sender<Result<pb::Heard, Status>>,
 ) {
     let mut leadership = context.raft.leadership();
-    let mut withdrawn = context.dispatch.endpoints.watch_withdrawn();
+    let mut acked_by_all = context.dispatch.endpoints.watch_acked_by_all();
     let mut ack_pending = true;
     let mut monitor = FollowerMonitor::new(&context, caller);
     loop {
@@ -244,8 +244,8 @@ async fn receive_reports(
                         let _ = sender.try_send(Err(failure.into()));
                         return;
                     }
-                    context.dispatch.live_nodes.received_report(caller, &report.nodes);
-                    context.dispatch.loads.set_manager(caller, loads::decode(report.requests));
+                    context.dispatch.live_nodes.record_report(caller, &report.nodes);
+                    context.dispatch.request_loads.set_manager_counts(caller, loads::decode(report.requests));
                     monitor.record_report();
                     if let Some(manager) = report.manager {
                         context.health.record_peer_report(caller, manager);
@@ -256,12 +256,12 @@ async fn receive_reports(
             },
             permit = sender.reserve(), if ack_pending => {
                 let Ok(permit) = permit else { return };
-                let withdrawn_version = *withdrawn.borrow_and_update();
+                let withdrawn_version = *acked_by_all.borrow_and_update();
                 let now_ms = Some(context.clock.now_ms());
                 permit.send(Ok(pb::Heard { withdrawn_version, now_ms }));
                 ack_pending = false;
             }
-            changed = withdrawn.changed(), if !ack_pending => {
+            changed = acked_by_all.changed(), if !ack_pending => {
                 if changed.is_err() {
                     return;
                 }
@@ -278,16 +278,16 @@ async fn receive_reports(
 struct FollowerMonitor<'a> {
     context: &'a ManagerContext,
     manager: NodeId,
-    stream: u64,
+    stream_number: u64,
     last_report: std::time::Instant,
     deadline: Instant,
 }
 
 impl<'a> FollowerMonitor<'a> {
     fn new(context: &'a ManagerContext, manager: NodeId) -> Self {
-        let stream = context.dispatch.live_nodes.stream_opened(manager);
+        let stream = context.dispatch.live_nodes.register_stream(manager);
         let (last_report, deadline) = (std::time::Instant::now(), Instant::now());
-        let mut monitor = Self { context, manager, stream, last_report, deadline };
+        let mut monitor = Self { context, manager, stream_number: stream, last_report, deadline };
         monitor.record_report();
         monitor
     }
@@ -311,8 +311,12 @@ impl<'a> FollowerMonitor<'a> {
 
     fn mark_lost(&self) {
         let live_nodes = &self.context.dispatch.live_nodes;
-        let workers =
-            live_nodes.manager_lost(self.manager, self.stream, self.last_report, self.lease());
+        let workers = live_nodes.record_manager_lost(
+            self.manager,
+            self.stream_number,
+            self.last_report,
+            self.lease(),
+        );
         if workers > 0 {
             tracing::info!(manager = %self.manager, workers, "lost a follower; its workers get a grace period");
         }

@@ -27,7 +27,7 @@ use crate::credentials::ADMIN_CONTEXT_FILE;
 use crate::credentials::keys::KeyStore;
 
 /// Interval at which the wall clock is checked. The check detects that the host was suspended, or that the manager
-/// signed its certificate with a wrong clock, so that no peer accepts it.
+/// signed its own certificate while its clock was wrong. No peer would accept such a certificate.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum interval between checks of the administrator's context file. The loop's own delay is used if it is shorter.
 const ADMIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -39,11 +39,11 @@ const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Signs a certificate request with the current CA. During a CA rotation, the result includes the chain to the old CA.
 pub fn sign(state: &State, csr: &[u8], subject: &Subject) -> Result<String, ApiError> {
-    sign_for(state, csr, subject, None, state.cert_validity_s())
+    sign_with_validity(state, csr, subject, None, state.cert_validity_s())
 }
 
 /// Like [`sign`], with an optional user name and an explicit validity in seconds.
-pub fn sign_for(
+pub fn sign_with_validity(
     state: &State,
     csr: &[u8],
     subject: &Subject,
@@ -61,7 +61,8 @@ pub fn sign_for(
     let validity = Duration::from_secs(validity_s);
     let signed = ca.sign_for_user(csr, subject, user, now_unix(), validity);
     let mut signed = signed.map_err(|error| ApiError::invalid_field("csr", error_chain(&error)))?;
-    if let Some(rotation) = state.rotation().filter(|current| current.phase == CaPhase::Reissue) {
+    if let Some(rotation) = state.ca_rotation().filter(|current| current.phase == CaPhase::Reissue)
+    {
         signed.push_str(&rotation.cross_certificate);
         signed.push_str(&rotation.old_certificate);
     }
@@ -112,7 +113,8 @@ pub async fn reissue_if_invalid(context: &ManagerContext, keys: &KeyStore) -> an
         Ok(Some(state)) => state,
         Ok(None) => return Ok(()),
         Err(_) if now_unix() < leaf.not_before => match context.raft.view().state {
-            // The clock was set back during the join: the manager has the log, but cannot request the remaining steps.
+            // The clock was set back during the join. The manager has the log, but its certificate is not valid yet, so
+            // it cannot complete the join without a new one.
             state if state.cluster().is_some() && !state.is_revoked(context.node_id) => state,
             // The clock may be behind for a while after a boot.
             _ => return Ok(()),
@@ -274,11 +276,11 @@ async fn reconcile_lock(
     let desired = desired.context("the unlock key in the state cannot be read")?;
     let data_keys = security.map_or(0, |security| security.data_keys);
     // After a power loss, the first view may be older than the state that the key store has already applied.
-    if index < keys.index() {
+    if index < keys.lock_index() {
         return Ok(());
     }
     let lock_matches = keys.is_locked_with(desired.as_ref());
-    if lock_matches && keys.epoch() >= data_keys && keys.is_lock_change_complete() {
+    if lock_matches && keys.rotation_index() >= data_keys && keys.is_lock_change_complete() {
         return Ok(());
     }
     let locked = desired.is_some();
@@ -300,7 +302,7 @@ async fn reconcile_lock(
 
 /// Confirms that this manager has completed the current phase of a CA rotation.
 async fn confirm_ca_rotation(context: &ManagerContext, state: &State) -> anyhow::Result<()> {
-    let Some(rotation) = state.rotation() else { return Ok(()) };
+    let Some(rotation) = state.ca_rotation() else { return Ok(()) };
     if rotation.confirmed.get(&context.node_id) >= Some(&rotation.phase) {
         return Ok(());
     }
@@ -315,7 +317,7 @@ async fn confirm_ca_rotation(context: &ManagerContext, state: &State) -> anyhow:
 }
 
 fn sweep_data_keys(context: &ManagerContext, keys: &KeyStore) -> anyhow::Result<()> {
-    if keys.ring().all().len() > 1 {
+    if keys.keyring().all().len() > 1 {
         let removed = keys.remove_unused_keys(&context.raft.key_ids()?)?;
         if removed > 0 {
             tracing::info!(count = removed, "removed unused data keys");

@@ -110,9 +110,9 @@ pub struct KeyStore {
 #[derive(Clone)]
 struct KeyStoreInner {
     unlock_key: Option<UnlockKey>,
-    identity: [u8; DATA_KEY_LEN],
+    sealing_key: [u8; DATA_KEY_LEN],
     /// The previous sealing key, kept until the private key has been sealed with the new one.
-    identity_before: Option<[u8; DATA_KEY_LEN]>,
+    previous_sealing_key: Option<[u8; DATA_KEY_LEN]>,
     epoch: u64,
     index: u64,
     /// The data keys that this process has replaced, with the time of their replacement. A file may still be being
@@ -167,17 +167,24 @@ impl KeyStore {
         let ring = Keyring::new(current, keys);
         let KeyFile { epoch, index, .. } = file;
         let retired = HashMap::new();
-        let inner = KeyStoreInner { unlock_key, identity, identity_before, epoch, index, retired };
+        let inner = KeyStoreInner {
+            unlock_key,
+            sealing_key: identity,
+            previous_sealing_key: identity_before,
+            epoch,
+            index,
+            retired,
+        };
         Ok(Self { dir: dir.to_owned(), ring, inner: Mutex::new(inner) })
     }
 
     fn generate(dir: &Path) -> Self {
-        let identity = *DataKey::generate().expose();
+        let identity = *DataKey::generate().expose_secret();
         let retired = HashMap::new();
         let inner = KeyStoreInner {
             unlock_key: None,
-            identity,
-            identity_before: None,
+            sealing_key: identity,
+            previous_sealing_key: None,
             epoch: 0,
             index: 0,
             retired,
@@ -201,7 +208,7 @@ impl KeyStore {
     }
 
     /// Returns the keyring that encrypts the log and snapshots. It reflects later changes to this store.
-    pub fn ring(&self) -> Keyring {
+    pub fn keyring(&self) -> Keyring {
         self.ring.clone()
     }
 
@@ -215,7 +222,7 @@ impl KeyStore {
     }
 
     /// Returns the log index of the last data key rotation request that was applied.
-    pub fn epoch(&self) -> u64 {
+    pub fn rotation_index(&self) -> u64 {
         self.inner().epoch
     }
 
@@ -225,7 +232,7 @@ impl KeyStore {
     }
 
     /// Returns the log index of the state from which the lock was last set. The settings of older states are ignored.
-    pub fn index(&self) -> u64 {
+    pub fn lock_index(&self) -> u64 {
         self.inner().index
     }
 
@@ -241,8 +248,8 @@ impl KeyStore {
         let mut inner = self.inner();
         let next = KeyStoreInner {
             unlock_key,
-            identity: *DataKey::generate().expose(),
-            identity_before: Some(inner.identity),
+            sealing_key: *DataKey::generate().expose_secret(),
+            previous_sealing_key: Some(inner.sealing_key),
             epoch,
             index,
             retired: inner.retired.clone(),
@@ -253,7 +260,7 @@ impl KeyStore {
 
     /// Whether the private key has been stored again since the last change of the lock.
     pub fn is_lock_change_complete(&self) -> bool {
-        self.inner().identity_before.is_none()
+        self.inner().previous_sealing_key.is_none()
     }
 
     /// Generates a new data key, which encrypts all data written from now on.
@@ -300,7 +307,8 @@ impl KeyStore {
 
     /// Loads the manager's identity, even if it has expired.
     pub fn load_identity(&self) -> Result<Identity, IdentityError> {
-        let KeyStoreInner { identity, identity_before, .. } = self.inner().clone();
+        let KeyStoreInner { sealing_key: identity, previous_sealing_key: identity_before, .. } =
+            self.inner().clone();
         Identity::load_sealed(&self.dir, |sealed| {
             let sealed = hex::decode(sealed).ok()?;
             let mut secrets = std::iter::once(identity).chain(identity_before);
@@ -316,11 +324,11 @@ impl KeyStore {
         match inner.unlock_key {
             None => identity.store(&self.dir)?,
             Some(_) => identity.store_sealed(&self.dir, |pem| {
-                hex::encode(seal_small(&inner.identity, IDENTITY_SEAL_LABEL, pem.as_bytes()))
+                hex::encode(seal_small(&inner.sealing_key, IDENTITY_SEAL_LABEL, pem.as_bytes()))
             })?,
         }
-        if inner.identity_before.is_some() {
-            let next = KeyStoreInner { identity_before: None, ..inner.clone() };
+        if inner.previous_sealing_key.is_some() {
+            let next = KeyStoreInner { previous_sealing_key: None, ..inner.clone() };
             self.write(&next, &self.ring.all())?;
             *inner = next;
         }
@@ -333,11 +341,11 @@ impl KeyStore {
                 .iter()
                 .map(|key| StoredDataKey {
                     id: format!("{:016x}", key.id()),
-                    key: hex::encode(key.expose()),
+                    key: hex::encode(key.expose_secret()),
                 })
                 .collect(),
-            identity: hex::encode(inner.identity),
-            identity_before: inner.identity_before.map(hex::encode),
+            identity: hex::encode(inner.sealing_key),
+            identity_before: inner.previous_sealing_key.map(hex::encode),
         };
         let path = self.dir.join(KEYS_FILE);
         let encode_error = |source| KeyStoreError::Encode { path: path.clone(), source };

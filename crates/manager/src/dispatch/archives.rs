@@ -54,7 +54,7 @@ impl Drop for ArchiveGuard {
 /// Writes an archive to an anonymous file while it is received, so that nothing remains when this process exits.
 pub struct IncomingArchive {
     file: File,
-    pub bytes: u64,
+    pub received_bytes: u64,
 }
 
 impl IncomingArchive {
@@ -66,12 +66,12 @@ impl IncomingArchive {
             let text = format!("cannot keep the archive in {}: {error}", dir.display());
             ApiError::new(Code::Internal, text)
         })?;
-        Ok(Self { file, bytes: 0 })
+        Ok(Self { file, received_bytes: 0 })
     }
 
     /// Appends a chunk. This blocks for the duration of the file write.
     pub fn write(&mut self, chunk: &[u8]) -> Result<(), ApiError> {
-        self.bytes += chunk.len() as u64;
+        self.received_bytes += chunk.len() as u64;
         self.file.write_all(chunk).map_err(|error| {
             let text = format!("the manager's disk does not take the archive: {error}");
             ApiError::new(Code::Internal, text)
@@ -127,8 +127,8 @@ impl ArchiveStore {
             return local;
         }
         let state = self.raft.view().state;
-        for manager in self.peers.others(&state) {
-            let mut peer = self.peers.dedicated(&manager.address)?;
+        for manager in self.peers.other_managers(&state) {
+            let mut peer = self.peers.dedicated_client(&manager.address)?;
             let request = pb::FetchArchiveRequest { archive_id: id.to_owned() };
             if let Ok(parts) = peer.fetch_archive(request).await {
                 return Ok(parts.into_inner().boxed());

@@ -1,7 +1,9 @@
-//! Tracks whether this manager is in contact with the leader. If it is partitioned, its workers' heartbeats reach no
-//! leader, and the workers would be marked down. It therefore closes their sessions early enough for them to reach
-//! another manager before their leases expire. The same loop detects overload from its own delays, because it is the
-//! lightest job on the threads that serve workers.
+//! Tracks whether this manager is in contact with the leader. If the manager is partitioned, its workers' heartbeats
+//! reach no leader, and the workers would be marked down. The manager therefore closes their sessions early enough for
+//! them to reach another manager before their leases expire.
+//!
+//! The same loop detects overload. It does almost no work, so a late tick means that the threads that serve workers are
+//! busy.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -15,9 +17,9 @@ use super::table::SessionTable;
 use crate::health::HealthTracker;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Number of sessions that are closed per check, or an eighth of all sessions if that is more. All managers may have
-/// lost the leader because of overload, which workers that all reconnect at once would prolong. The leader's grace
-/// period for these workers is longer than closing all sessions takes (`live_nodes`).
+/// Number of sessions that are closed per check, or an eighth of all sessions if that is more. Sessions are closed in
+/// batches because overload may be the reason for the lost contact, and a mass reconnect would prolong it. Closing all
+/// sessions still takes less time than the leader's grace period for these workers (`live_nodes`).
 const CLOSE_BATCH_SIZE: usize = 250;
 const CLOSE_BATCH_DIVISOR: usize = 8;
 /// A gap this long between two checks indicates that this process was stalled, and that the leader's responses may be
@@ -27,24 +29,24 @@ const LOST_CONTACT_REASON: &str = "this manager has lost contact with the leader
 
 pub struct LeaderContact {
     /// The last time that this manager was the leader with a quorum, or received a response from the leader.
-    last: watch::Sender<Instant>,
+    last_contact: watch::Sender<Instant>,
     /// The last time that this process resumed after a stall, because it was paused or got no CPU time.
     resumed_at: Mutex<Option<Instant>>,
 }
 
 impl Default for LeaderContact {
     fn default() -> Self {
-        Self { last: watch::Sender::new(Instant::now()), resumed_at: Mutex::default() }
+        Self { last_contact: watch::Sender::new(Instant::now()), resumed_at: Mutex::default() }
     }
 }
 
 impl LeaderContact {
-    pub fn confirm(&self) {
-        self.last.send_replace(Instant::now());
+    pub fn record_contact(&self) {
+        self.last_contact.send_replace(Instant::now());
     }
 
     pub fn watch(&self) -> watch::Receiver<Instant> {
-        self.last.subscribe()
+        self.last_contact.subscribe()
     }
 
     pub fn resumed_at(&self) -> Option<Instant> {
@@ -65,7 +67,7 @@ impl LeaderContact {
         loop {
             let is_overloaded = health.record_tick(Instant::now() + CHECK_INTERVAL);
             if let Some(suppressed) =
-                is_overloaded.then(|| log_gate.check(Instant::now())).flatten()
+                is_overloaded.then(|| log_gate.try_acquire(Instant::now())).flatten()
             {
                 tracing::warn!(
                     suppressed,
@@ -85,7 +87,7 @@ impl LeaderContact {
             };
             let timeout = Duration::from_millis(cluster.lease_ms / 3 * 2);
             let Some(cutoff) = Instant::now().checked_sub(timeout) else { continue };
-            let last = Some(*self.last.borrow());
+            let last = Some(*self.last_contact.borrow());
             if last.max(self.resumed_at()) < Some(cutoff) {
                 let max = CLOSE_BATCH_SIZE.max(sessions.count().div_ceil(CLOSE_BATCH_DIVISOR));
                 let closed = sessions.close_opened_before(cutoff, LOST_CONTACT_REASON, max);

@@ -1,8 +1,8 @@
 //! Caches the task counts of each service between list requests. With a million tasks, counting them all takes a fifth
 //! of a second, and usually few services have changed.
 //!
-//! The router reports each change. A request compares its own view with the router's latest state, so its result
-//! matches its own view, whichever of the two is newer.
+//! The dispatcher's `router` loop reports each state change to the cache. A request may have an older or newer view
+//! than that loop, so it bypasses the cache for the services that differ between the two.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Mutex;
@@ -18,7 +18,7 @@ const SCANNED_TASKS_MAX: usize = 50_000;
 pub struct TaskCountCache {
     inner: Mutex<CountCacheInner>,
     /// A change that involves more tasks than this invalidates the counts of all services.
-    tasks_max: usize,
+    scan_limit: usize,
 }
 
 #[derive(Default)]
@@ -47,13 +47,13 @@ impl Default for TaskCountCache {
 
 impl TaskCountCache {
     pub(super) fn with_scan_limit(tasks_max: usize) -> Self {
-        Self { inner: Mutex::default(), tasks_max }
+        Self { inner: Mutex::default(), scan_limit: tasks_max }
     }
 
     /// Advances the cache from `before` to `state`, and invalidates the counts of the affected services. The router
     /// calls this.
     pub fn apply_changes(&self, before: &State, state: &State, changes: &StateDiff) {
-        let affected = (scan_cost(before, state, changes) <= self.tasks_max)
+        let affected = (scan_cost(before, state, changes) <= self.scan_limit)
             .then(|| affected_services(before, state, changes));
         let mut inner = lock(&self.inner);
         inner.generation += 1;
@@ -139,7 +139,8 @@ impl CountsReader<'_> {
 
 /// Returns the number of tasks that must be scanned to find the affected services.
 fn scan_cost(old: &State, new: &State, changes: &StateDiff) -> usize {
-    let tasks_on_node = |node: &NodeId| old.usage(*node).tasks.max(new.usage(*node).tasks) as usize;
+    let tasks_on_node =
+        |node: &NodeId| old.node_usage(*node).tasks.max(new.node_usage(*node).tasks) as usize;
     changes.tasks.len() + changes.nodes.iter().map(tasks_on_node).sum::<usize>()
 }
 

@@ -1,14 +1,18 @@
 //! Sends workers the endpoints of published ports and service names: first a full set, then deltas.
 //!
 //! A delta leads from one published state to the next. Every session starts with the full set of a published state, and
-//! receives all deltas from a slightly earlier point. Deltas older than the full set are harmless, because the last of
-//! them agrees with the full set on each task. Two consecutive deltas may have the same version, because a restore
-//! withholds tasks without raising it.
+//! receives all deltas from a slightly earlier point. Replaying these older deltas is harmless, because it ends at the
+//! state of the full set.
 //!
-//! Traffic is kept to a minimum. The version changes only with backends and ports. Deltas name individual tasks, and
-//! are batched for 30 µs per session. A task is *withdrawn* once all workers have acknowledged endpoints without it,
-//! and only sessions whose tasks wait for that are notified. Every worker still follows all services, because following
-//! them on demand would slow the first request.
+//! Two consecutive deltas may have the same version, because a volume restore hides tasks from the endpoints without
+//! raising the version.
+//!
+//! Traffic is kept low: the version changes only with backends and ports, and deltas name individual tasks and are
+//! batched for 30 µs per session. Every worker still receives all services, because subscribing on demand would slow
+//! the first request.
+//!
+//! A task is *withdrawn* once all workers have acknowledged endpoints without it. Only sessions whose tasks wait for
+//! their withdrawal are notified.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
@@ -36,7 +40,7 @@ pub struct EndpointFeed {
     /// The state after the last delta. A session that started from another state could miss changes that were made and
     /// undone between two deltas.
     published: Mutex<State>,
-    withdrawn: watch::Sender<u64>,
+    acked_by_all: watch::Sender<u64>,
     /// The router computes this once for all sessions.
     pub has_several_ingress_nodes: AtomicBool,
 }
@@ -46,7 +50,7 @@ impl Default for EndpointFeed {
         Self {
             deltas: broadcast::Sender::new(DELTA_BACKLOG_MAX),
             published: Mutex::default(),
-            withdrawn: watch::Sender::new(0),
+            acked_by_all: watch::Sender::new(0),
             has_several_ingress_nodes: AtomicBool::new(false),
         }
     }
@@ -57,7 +61,7 @@ impl EndpointFeed {
         self.deltas.subscribe()
     }
 
-    pub fn subscribers(&self) -> usize {
+    pub fn subscriber_count(&self) -> usize {
         self.deltas.receiver_count()
     }
 
@@ -78,7 +82,7 @@ impl EndpointFeed {
         // The state is replaced even without a delta, so that no old state stays in memory. It is replaced before the
         // delta is sent, so that a session that subscribes too late for the delta gets the changes in its full set.
         let last = std::mem::replace(&mut *lock(&self.published), state.clone());
-        if self.subscribers() == 0 || state.has_same_endpoints(&last) {
+        if self.subscriber_count() == 0 || state.has_same_endpoints(&last) {
             return 0;
         }
         let delta = endpoint_delta(&last, state, &state.changes(&last));
@@ -87,17 +91,17 @@ impl EndpointFeed {
     }
 
     /// Returns the endpoints version that every live worker has acknowledged, as far as this manager knows.
-    pub fn withdrawn(&self) -> u64 {
-        *self.withdrawn.borrow()
+    pub fn version_acked_by_all(&self) -> u64 {
+        *self.acked_by_all.borrow()
     }
 
-    pub fn watch_withdrawn(&self) -> watch::Receiver<u64> {
-        self.withdrawn.subscribe()
+    pub fn watch_acked_by_all(&self) -> watch::Receiver<u64> {
+        self.acked_by_all.subscribe()
     }
 
     /// Raises the acknowledged version, which never decreases.
-    pub fn raise_withdrawn(&self, version: u64) {
-        self.withdrawn.send_if_modified(|current| {
+    pub fn raise_acked_by_all(&self, version: u64) {
+        self.acked_by_all.send_if_modified(|current| {
             let higher = version > *current;
             *current = version.max(*current);
             higher
@@ -141,16 +145,18 @@ fn endpoint_delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Endp
         }
         let change = changed.entry(id).or_insert_with(|| object::empty_endpoints_delta(service));
         match after {
-            Some(backend) => change.backends.push(object::backend(&backend)),
+            Some(backend) => change.backends.push(object::backend_to_pb(&backend)),
             None => change.gone.push(task.to_string()),
         }
     }
     let resent = resent.into_iter().filter_map(|id| endpoint::for_service(new, id));
-    let services = resent.map(|service| object::endpoints(&service)).chain(changed.into_values());
+    let services =
+        resent.map(|service| object::endpoints_to_pb(&service)).chain(changed.into_values());
     let messages = split_into_messages(new.endpoints_version(), false, services.collect(), gone);
-    let messages =
-        append_parts(messages, networks::delta(old, new, changes), |message| &mut message.networks);
-    append_parts(messages, ingress::delta(old, new, changes), |message| &mut message.ingress)
+    let messages = append_parts(messages, networks::encode_delta(old, new, changes), |message| {
+        &mut message.networks
+    });
+    append_parts(messages, ingress::encode_delta(old, new, changes), |message| &mut message.ingress)
 }
 
 fn has_same_ports(before: &Service, after: &Service) -> bool {
@@ -165,11 +171,12 @@ fn published_service(state: &State, id: ServiceId) -> Option<&Service> {
 fn full_endpoints(state: &State) -> Vec<pb::Endpoints> {
     let services = endpoint::publishing_services(state)
         .filter_map(|id| endpoint::for_service(state, id))
-        .map(|endpoints| object::endpoints(&endpoints))
+        .map(|endpoints| object::endpoints_to_pb(&endpoints))
         .collect();
     let messages = split_into_messages(state.endpoints_version(), true, services, Vec::new());
-    let messages = append_parts(messages, networks::full(state), |message| &mut message.networks);
-    append_parts(messages, ingress::full(state), |message| &mut message.ingress)
+    let messages =
+        append_parts(messages, networks::encode_full(state), |message| &mut message.networks);
+    append_parts(messages, ingress::encode_full(state), |message| &mut message.ingress)
 }
 
 /// Adds `parts` to the messages, one per message, in the given field. The last message remains last.

@@ -1,8 +1,8 @@
 //! Connects a user's exec stream to the worker that runs the task.
 //!
-//! *Flow*: the manager that holds the worker's session sends an offer over that session. The worker opens its own
-//! stream on a separate connection, and the two streams are joined. If another manager holds the session, this manager
-//! only relays the messages to it.
+//! *Flow*: the manager that holds the worker's session sends an *offer* (a request id and a task id) over that session.
+//! The worker opens a stream on a separate connection, which is joined to the user's stream. If another manager holds
+//! the session, this manager only relays the messages to that manager.
 //! *Guarantees*: a process is started at most once. When either side disconnects, the other side is notified. The
 //! number of concurrent execs and the queue in each direction are bounded, so a side that does not read applies
 //! back-pressure.
@@ -119,7 +119,7 @@ impl ExecRequests {
         }
         let mut attempts: FuturesUnordered<_> = self
             .peers
-            .others(&state)
+            .other_managers(&state)
             .map(|manager| {
                 let request = self.open_via_peer(&manager.address, start.clone());
                 request.map(|result| (manager.name.as_str(), result))
@@ -187,7 +187,7 @@ impl ExecRequests {
         start: control::ExecStart,
     ) -> Result<ExecChannel, Option<ApiError>> {
         let no_response = || Some(ApiError::new(Code::NoLeader, "it did not answer"));
-        let mut peer = self.peers.dedicated(address).map_err(Some)?;
+        let mut peer = self.peers.dedicated_client(address).map_err(Some)?;
         let (requests, receiver) = mpsc::channel(EXEC_QUEUE_CAPACITY);
         // The queue is empty, so this cannot fail.
         let _ = requests.try_send(control::ExecRequest { item: Some(FromUser::Start(start)) });

@@ -156,7 +156,7 @@ impl ImageRequests {
         let state = self.raft.view().state;
         let mut queries: FuturesUnordered<_> = self
             .peers
-            .others(&state)
+            .other_managers(&state)
             .map(|manager| self.query_via_manager(&manager.address, nodes, request, timeout))
             .collect();
         while answers.len() < expected
@@ -167,8 +167,8 @@ impl ImageRequests {
         answers
     }
 
-    /// Forwards the request to another manager. An unreachable manager has no workers, so only other RPC errors are
-    /// logged.
+    /// Forwards the request to another manager. An unreachable manager is not logged, because its workers connect to
+    /// other managers; other RPC errors are logged.
     async fn query_via_manager(
         &self,
         address: &str,
@@ -176,7 +176,7 @@ impl ImageRequests {
         request: &pb::ImageRequest,
         timeout: Duration,
     ) -> Vec<ImageAnswer> {
-        let Ok(mut peer) = self.peers.shared(address) else { return Vec::new() };
+        let Ok(mut peer) = self.peers.shared_client(address) else { return Vec::new() };
         let request = AskImagesRequest {
             request: Some(request.clone()),
             node_ids: nodes.iter().map(ToString::to_string).collect(),
@@ -198,7 +198,7 @@ impl ImageRequests {
 /// Returns the registry login that applies to an image's repository, if there is one.
 pub fn login_for(state: &State, image: &str) -> Option<pb::Login> {
     let repository = registry::repository(image);
-    let (scope, login) = registry::for_repository(state.logins(), &repository)?;
+    let (scope, login) = registry::login_for_repository(state.logins(), &repository)?;
     Some(pb::Login {
         registry: scope.to_owned(),
         credentials: Some(credentials_to_pb(&login.credentials)),
@@ -217,7 +217,7 @@ pub(super) fn logins_for_node(state: &State, node: NodeId, volumes: &VolumeIndex
     let images: BTreeSet<&str> = state
         .tasks_of_node(node)
         .filter(is_active)
-        .chain(incoming.flat_map(|(.., part, _)| state.tasks_following_part(part, node)))
+        .chain(incoming.flat_map(|(.., part, _)| state.tasks_to_move_with_part(part, node)))
         .filter_map(|task| state.service(task.service)?.task_spec(task.revision))
         .map(|spec| spec.container.image.as_str())
         .collect();
@@ -232,14 +232,15 @@ pub(super) fn logins_for_node(state: &State, node: NodeId, volumes: &VolumeIndex
 pub fn images_to_keep(state: &State) -> pb::KeptImages {
     let revisions = state.services().flat_map(|service| service.revisions.values());
     let mut images: BTreeSet<String> =
-        revisions.map(|revision| with_digest(&revision.task.container)).collect();
+        revisions.map(|revision| pinned_image_reference(&revision.task.container)).collect();
     let waiting = state.queue().filter(|queued| queued.is_waiting());
-    images.extend(waiting.map(|queued| with_digest(&queued.change.spec().task.container)));
+    images
+        .extend(waiting.map(|queued| pinned_image_reference(&queued.change.spec().task.container)));
     pb::KeptImages { images: images.into_iter().collect() }
 }
 
 /// Returns the image reference, pinned to its digest if that is known.
-pub fn with_digest(container: &ContainerSpec) -> String {
+pub fn pinned_image_reference(container: &ContainerSpec) -> String {
     match &container.options.image_digest {
         Some(digest) if !container.image.contains('@') => format!("{}@{digest}", container.image),
         _ => container.image.clone(),

@@ -12,12 +12,12 @@ use prost::Message;
 /// Maximum size of one message. A single oversized service or certificate can exceed it.
 const MAX_CHUNK_BYTES: usize = 256 * 1024;
 
-pub fn full(state: &State) -> Vec<pb::Ingress> {
+pub fn encode_full(state: &State) -> Vec<pb::Ingress> {
     let ids = state.routed_services().map(|service| service.id);
     diff(&State::default(), state, ids)
 }
 
-pub fn delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Ingress> {
+pub fn encode_delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Ingress> {
     diff(old, new, changes.services.iter().copied())
 }
 
@@ -45,7 +45,7 @@ fn diff(old: &State, new: &State, ids: impl Iterator<Item = ServiceId>) -> Vec<p
             hosts.extend(changed);
             (certificates_for_hosts(old, &hosts), certificates_for_hosts(new, &hosts))
         }
-        None => (certificates(old), certificates(new)),
+        None => (certificates_in_use(old), certificates_in_use(new)),
     };
     for host in before.keys().filter(|host| !after.contains_key(*host)) {
         chunks.add((*host).to_owned(), |chunk| &mut chunk.certificates_gone);
@@ -84,9 +84,9 @@ fn routed_service_to_pb(state: &State, id: ServiceId) -> Option<pb::RoutedServic
 
 /// Returns the certificates that some route needs, by the host under which they are stored. No other private key leaves
 /// the managers.
-pub fn certificates(state: &State) -> BTreeMap<&str, &TlsCertificate> {
+pub fn certificates_in_use(state: &State) -> BTreeMap<&str, &TlsCertificate> {
     let https = state.routes().filter(|(route, _)| route.is_https());
-    https.filter_map(|(route, _)| state.certificates().served_for(&route.host)).collect()
+    https.filter_map(|(route, _)| state.certificates().served_certificate(&route.host)).collect()
 }
 
 /// Returns the entries of [`certificates`] that would serve these hosts.
@@ -94,7 +94,7 @@ fn certificates_for_hosts<'a>(
     state: &'a State,
     hosts: &[&str],
 ) -> BTreeMap<&'a str, &'a TlsCertificate> {
-    let serving = |host: &str| state.certificates().served_for(host);
+    let serving = |host: &str| state.certificates().served_certificate(host);
     let is_https = |host: &str| state.routes_of_host(host).any(|(route, _)| route.is_https());
     let (mut needed, mut wildcards) = (BTreeMap::new(), BTreeSet::new());
     for host in BTreeSet::from_iter(hosts) {
@@ -131,7 +131,7 @@ fn rules(state: &State) -> pb::IngressRules {
 struct IngressChunks {
     messages: Vec<pb::Ingress>,
     /// Encoded size of the last message.
-    last_bytes: usize,
+    last_message_bytes: usize,
 }
 
 impl IngressChunks {
@@ -140,11 +140,11 @@ impl IngressChunks {
     }
 
     fn chunk_with_capacity(&mut self, bytes: usize) -> &mut pb::Ingress {
-        if self.messages.is_empty() || self.last_bytes + bytes > MAX_CHUNK_BYTES {
+        if self.messages.is_empty() || self.last_message_bytes + bytes > MAX_CHUNK_BYTES {
             self.messages.push(pb::Ingress::default());
-            self.last_bytes = 0;
+            self.last_message_bytes = 0;
         }
-        self.last_bytes += bytes;
+        self.last_message_bytes += bytes;
         let last = self.messages.len() - 1;
         &mut self.messages[last]
     }
@@ -200,7 +200,7 @@ mod tests {
         for (index, (command, expected)) in (1..).zip(steps) {
             let old = state.clone();
             apply(&mut state, index, &command).reply.unwrap();
-            let sent = delta(&old, &state, &state.changes(&old)).pop().unwrap_or_default();
+            let sent = encode_delta(&old, &state, &state.changes(&old)).pop().unwrap_or_default();
             assert_eq!(
                 (sent.certificates.len(), sent.certificates_gone.len()),
                 expected,

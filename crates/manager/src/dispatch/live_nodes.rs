@@ -89,10 +89,10 @@ impl LiveNodes {
     }
 
     /// Records the nodes that another manager reported.
-    pub fn received_report(&self, manager: NodeId, received_report: &[HeardNode]) {
+    pub fn record_report(&self, manager: NodeId, report: &[HeardNode]) {
         let now = Instant::now();
         let mut nodes = lock(&self.nodes);
-        for entry in received_report {
+        for entry in report {
             let Ok(node) = entry.node_id.parse::<NodeId>() else { continue };
             let at = now.checked_sub(Duration::from_millis(entry.age_ms)).unwrap_or(now);
             let liveness = NodeLiveness {
@@ -142,7 +142,7 @@ impl LiveNodes {
 
     /// Registers a manager's new report stream and returns its number. From now on, the end of an older stream does not
     /// mean that the manager is lost.
-    pub fn stream_opened(&self, manager: NodeId) -> u64 {
+    pub fn register_stream(&self, manager: NodeId) -> u64 {
         let mut streams = lock(&self.streams);
         let newest = streams.entry(manager).or_default();
         *newest += 1;
@@ -152,7 +152,7 @@ impl LiveNodes {
     /// Starts a grace period for the workers of a manager whose newest stream has been unresponsive since `since`.
     /// These workers have to find another manager. A small number can do that within their lease, but more workers take
     /// longer, and they are not declared down during that time. Returns the number of workers.
-    pub fn manager_lost(
+    pub fn record_manager_lost(
         &self,
         manager: NodeId,
         stream: u64,
@@ -169,7 +169,12 @@ impl LiveNodes {
 
     /// Starts a grace period for nodes that had sessions with the previous leader, and that this manager has not seen
     /// since it became the leader at `since`. Returns their number.
-    pub fn record_orphans(&self, orphans: &[NodeId], since: Instant, lease: Duration) -> usize {
+    pub fn grant_grace_to_orphans(
+        &self,
+        orphans: &[NodeId],
+        since: Instant,
+        lease: Duration,
+    ) -> usize {
         let mut nodes = lock(&self.nodes);
         for node in orphans {
             nodes.entry(*node).or_insert_with(|| NodeLiveness::seen_at(since, 0));
@@ -227,12 +232,12 @@ mod tests {
         assert_eq!(report.len(), 1);
         assert!(follower.take_report(false).is_empty());
         assert_eq!(follower.take_report(true).len(), 1);
-        leader.received_report(NodeId(2), &report);
+        leader.record_report(NodeId(2), &report);
         assert_eq!(leader.acknowledged_by_all([node].into_iter()), 5);
         assert_eq!(leader.acknowledged_by_all([node, NodeId(8)].into_iter()), 0);
         // A stale report does not move the time back.
         let old = HeardNode { node_id: node.to_string(), age_ms: 60_000, endpoints_version: 1 };
-        leader.received_report(NodeId(2), &[old]);
+        leader.record_report(NodeId(2), &[old]);
         assert_eq!(leader.acknowledged_by_all([node].into_iter()), 5);
         assert!(
             leader.take_report(true).is_empty(),
@@ -247,27 +252,28 @@ mod tests {
         let report = |manager, nodes: std::ops::Range<u64>, age_ms| {
             let entry =
                 |id| HeardNode { node_id: NodeId(id).to_string(), age_ms, endpoints_version: 0 };
-            leader.received_report(NodeId(manager), &nodes.map(entry).collect::<Vec<_>>());
+            leader.record_report(NodeId(manager), &nodes.map(entry).collect::<Vec<_>>());
         };
-        let [first, second, third] = [1, 2, 3].map(|manager| leader.stream_opened(NodeId(manager)));
+        let [first, second, third] =
+            [1, 2, 3].map(|manager| leader.register_stream(NodeId(manager)));
         let since = Instant::now();
         report(1, 100..103, 0);
         report(2, 1_000..2_000, 100);
         report(3, 3_000..6_000, 0);
         let grace = |node| leader.grace_until(NodeId(node)).map(|until| until - since);
-        assert_eq!(leader.manager_lost(NodeId(1), first, since, lease), 3);
-        assert_eq!(leader.manager_lost(NodeId(2), second, since, lease), 1_000);
-        assert_eq!(leader.manager_lost(NodeId(3), third, since, lease), 3_000);
+        assert_eq!(leader.record_manager_lost(NodeId(1), first, since, lease), 3);
+        assert_eq!(leader.record_manager_lost(NodeId(2), second, since, lease), 1_000);
+        assert_eq!(leader.record_manager_lost(NodeId(3), third, since, lease), 3_000);
         assert_eq!(grace(100), Some(Duration::from_millis(12)));
         assert_eq!(grace(1_500), Some(Duration::from_secs(4)));
         assert_eq!(grace(5_000), Some(Duration::from_secs(6)), "two leases at most");
 
         // The manager returns briefly and repeats its report. Neither that nor losing it again changes the grace
         // period.
-        let again = leader.stream_opened(NodeId(2));
+        let again = leader.register_stream(NodeId(2));
         report(2, 1_000..2_000, 100 + u64::try_from(since.elapsed().as_millis()).unwrap());
         assert_eq!(grace(1_500), Some(Duration::from_secs(4)));
-        assert_eq!(leader.manager_lost(NodeId(2), again, since + lease, lease), 0);
+        assert_eq!(leader.record_manager_lost(NodeId(2), again, since + lease, lease), 0);
         assert_eq!(grace(1_500), Some(Duration::from_secs(4)));
 
         // The grace period ends as soon as any manager sees the node again.
@@ -275,16 +281,16 @@ mod tests {
         report(1, 1_500..1_501, 0);
         assert_eq!((grace(100), grace(1_500)), (None, None));
         // The end of an older stream does not affect the newer one.
-        let newer = leader.stream_opened(NodeId(1));
-        assert_eq!(leader.manager_lost(NodeId(1), first, since, lease), 0);
+        let newer = leader.register_stream(NodeId(1));
+        assert_eq!(leader.record_manager_lost(NodeId(1), first, since, lease), 0);
         assert_eq!(
-            leader.manager_lost(NodeId(1), newer, since, lease),
+            leader.record_manager_lost(NodeId(1), newer, since, lease),
             1,
             "the node that it reported last"
         );
 
         // A new leader has no entries for the previous leader's nodes.
-        assert_eq!(leader.record_orphans(&[NodeId(7_000), NodeId(7_001)], since, lease), 2);
+        assert_eq!(leader.grant_grace_to_orphans(&[NodeId(7_000), NodeId(7_001)], since, lease), 2);
         assert_eq!(grace(7_000), Some(Duration::from_millis(8)));
     }
 }

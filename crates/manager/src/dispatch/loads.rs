@@ -23,7 +23,7 @@ pub struct LoadTable {
 
 impl LoadTable {
     /// Records a session's counts. They stay valid until its next report; a session that ends reports empty counts.
-    pub fn set_session(&self, session: u64, requests: RequestCounts) {
+    pub fn set_session_counts(&self, session: u64, requests: RequestCounts) {
         let mut sessions = lock(&self.sessions);
         if requests.is_empty() {
             sessions.remove(&session)
@@ -32,7 +32,7 @@ impl LoadTable {
         };
     }
 
-    pub fn set_manager(&self, manager: NodeId, requests: RequestCounts) {
+    pub fn set_manager_counts(&self, manager: NodeId, requests: RequestCounts) {
         let mut managers = lock(&self.managers);
         managers.retain(|_, (at, _)| at.elapsed() < REPORT_TTL);
         managers.insert(manager, (Instant::now(), requests));
@@ -71,12 +71,12 @@ mod tests {
     #[test]
     fn totals_use_latest_report_of_each_source() {
         let (loads, web) = (LoadTable::default(), ServiceId(1));
-        loads.set_session(1, [(web, 100)].into());
-        loads.set_session(1, [(web, 3)].into());
-        loads.set_session(2, [(web, 4)].into());
-        loads.set_manager(NodeId(9), [(web, 10)].into());
+        loads.set_session_counts(1, [(web, 100)].into());
+        loads.set_session_counts(1, [(web, 3)].into());
+        loads.set_session_counts(2, [(web, 4)].into());
+        loads.set_manager_counts(NodeId(9), [(web, 10)].into());
         assert_eq!((loads.local_totals()[&web], loads.cluster_totals()[&web]), (7, 17));
-        loads.set_session(2, RequestCounts::new());
+        loads.set_session_counts(2, RequestCounts::new());
         assert_eq!(loads.cluster_totals()[&web], 13);
     }
 }

@@ -20,7 +20,7 @@ pub struct LogTargets {
     /// The encoded targets and the log index at which they were computed. All sessions share them.
     cached: Mutex<(u64, Arc<pb::LogOrders>)>,
     /// The targets for which the sessions were last woken.
-    announced: Mutex<Option<Arc<pb::LogOrders>>>,
+    last_notified: Mutex<Option<Arc<pb::LogOrders>>>,
     /// The latest report of each node, with the id of the session that delivered it.
     reports: Mutex<HashMap<NodeId, (u64, pb::LogReport)>>,
 }
@@ -48,7 +48,7 @@ impl LogTargets {
     /// Returns whether the targets changed since the last call, in which case the sessions must be woken.
     pub fn have_changed(&self, view: &StateView) -> bool {
         let encoded = self.to_pb(view);
-        std::mem::replace(&mut *lock(&self.announced), encoded.clone()) != encoded
+        std::mem::replace(&mut *lock(&self.last_notified), encoded.clone()) != encoded
     }
 
     pub fn record_report(&self, node: NodeId, session: u64, mut report: pb::LogReport) {
@@ -61,7 +61,7 @@ impl LogTargets {
         lock(&self.reports).insert(node, (session, report));
     }
 
-    pub fn session_ended(&self, node: NodeId, session: u64) {
+    pub fn remove_session_report(&self, node: NodeId, session: u64) {
         let mut reports = lock(&self.reports);
         if reports.get(&node).is_some_and(|(id, _)| *id == session) {
             reports.remove(&node);
@@ -84,7 +84,8 @@ fn target_to_pb(state: &State, name: &str, target: &LogTarget) -> pb::LogOrder {
     let mut filter = filter_to_pb(&spec.filter);
     add_launches(state, &mut filter.services);
     add_launches(state, &mut filter.excluded);
-    // This runs on every write, so all services are searched only if some service uses the target's host or port.
+    // The services that receive the logs are excluded from forwarding. Finding them searches all services and this runs
+    // on every write, so it is skipped unless some service uses the target's host or port.
     let is_in_use = target.address().is_some_and(|address| {
         state.routes_of_host(&address.host).next().is_some()
             || state.port_owner(address.port).is_some()
@@ -111,7 +112,7 @@ fn target_to_pb(state: &State, name: &str, target: &LogTarget) -> pb::LogOrder {
 /// Adds the launches (runs) of each scheduled job in `names`, because workers know a launch only by its own name.
 fn add_launches(state: &State, names: &mut Vec<String>) {
     let services = names.iter().filter_map(|name| state.service_named(name));
-    let launches = services.flat_map(|service| state.children(service));
+    let launches = services.flat_map(|service| state.launched_jobs(service));
     let launches: Vec<String> = launches.map(|launch| launch.spec.name.clone()).collect();
     names.extend(launches);
 }

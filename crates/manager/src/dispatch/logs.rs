@@ -40,8 +40,8 @@ use crate::ids;
 
 /// Number of lines that are buffered for a slow reader before the workers have to wait.
 pub const LINE_QUEUE_CAPACITY: usize = 1024;
-/// Maximum number of pending requests on one manager. This is 1,024 more than the connections of Docker sockets, which
-/// may all follow logs.
+/// Maximum number of pending requests on one manager. Every connection to a task's Docker socket may follow logs, so
+/// this is the limit of such connections plus 1,024.
 const MAX_PENDING_REQUESTS: usize = 7168;
 /// Timeout for a worker to open its stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,8 +60,11 @@ pub type LogSender = mpsc::Sender<LogItem>;
 
 /// Returns the response stream for a reader. If it ends because this manager stops, a final error shows the reader that
 /// it is incomplete.
-pub fn response_stream(calls: &Scope, lines: LogStream) -> impl Stream<Item = LogItem> + use<> {
-    let stopping = calls.token();
+pub fn response_stream(
+    request_scope: &Scope,
+    lines: LogStream,
+) -> impl Stream<Item = LogItem> + use<> {
+    let stopping = request_scope.token();
     let end = stream::once(async move {
         let message = "this manager stops: another one goes on";
         stopping.is_cancelled().then(|| Err(ApiError::new(Code::Stopping, message).into()))
@@ -74,7 +77,7 @@ pub struct LogRequests {
     raft: RaftNode,
     clock: ClusterClock,
     sessions: Arc<SessionTable>,
-    calls: Arc<Scope>,
+    request_scope: Arc<Scope>,
     requests: Mutex<HashMap<String, PendingRequest>>,
 }
 
@@ -100,14 +103,14 @@ impl LogRequests {
         raft: &RaftNode,
         clock: &ClusterClock,
         sessions: &Arc<SessionTable>,
-        calls: &Arc<Scope>,
+        request_scope: &Arc<Scope>,
     ) -> Self {
         Self {
             keepers: KeeperRing::default(),
             raft: raft.clone(),
             clock: clock.clone(),
             sessions: sessions.clone(),
-            calls: calls.clone(),
+            request_scope: request_scope.clone(),
             requests: Mutex::default(),
         }
     }
@@ -133,7 +136,8 @@ impl LogRequests {
             if let Some(node) =
                 self.request_new_tasks(&state, &subject, &range, &mut queried, &lines)
             {
-                return interrupt(&lines.open(), format!("worker {node} has reconnected")).await;
+                return interrupt(&lines.add_source(), format!("worker {node} has reconnected"))
+                    .await;
             }
             if !request.follow || subject.is_finished(&state) {
                 return;
@@ -174,7 +178,7 @@ impl LogRequests {
         if until_ms == 0 {
             return std::future::pending().await;
         }
-        let remaining_ms = until_ms.saturating_sub(self.clock.date_ms());
+        let remaining_ms = until_ms.saturating_sub(self.clock.wall_clock_ms());
         tokio::time::sleep(Duration::from_millis(remaining_ms)).await;
     }
 
@@ -196,7 +200,7 @@ impl LogRequests {
         let mut sessions = HashMap::new();
         for (node, tasks) in by_node {
             let mailbox = self.sessions.get(node);
-            let session = mailbox.as_ref().map(|mailbox| mailbox.session);
+            let session = mailbox.as_ref().map(|mailbox| mailbox.session_id);
             if tasks.iter().any(|task| queried.has_new_session(task, session)) {
                 return Some(state.node(node).map(|node| node.name.clone()).unwrap_or_default());
             }
@@ -224,13 +228,13 @@ impl LogRequests {
         lines: &LogSources,
     ) {
         // A worker that does not support search would send all its lines.
-        if range.search.is_some() && !mailbox.supports.search && !tasks.is_empty() {
+        if range.search.is_some() && !mailbox.supports.log_search && !tasks.is_empty() {
             let name = state.node(node).map_or("", |node| &node.name);
             let text = format!("worker {name} is too old to search: its lines are missing");
-            lines.notify(text);
+            lines.send_notice(text);
             return;
         }
-        for (tasks, request) in range.split(tasks) {
+        for (tasks, request) in range.split_new_and_resumed(tasks) {
             if !tasks.is_empty() {
                 let labels =
                     tasks.iter().map(|task| (task.id.to_string(), label_for_task(state, task)));
@@ -254,7 +258,7 @@ impl LogRequests {
         let id = ids::request_id();
         let message = pb::LogRequest { request_id: id.clone(), ..request };
         let follow = message.follow;
-        let lines = lines.open();
+        let lines = lines.add_source();
         let (opened, open_signal) = oneshot::channel();
         let pending = PendingRequest {
             node,
@@ -269,7 +273,7 @@ impl LogRequests {
         let worker = PendingWorker { node, node_name, was_down: is_down(state, node) };
         let watchdog =
             self.clone().cancel_if_unanswered(id, worker, lines, sent.then_some(open_signal));
-        self.calls.spawn("log request", OnError::Log, watchdog);
+        self.request_scope.spawn("log request", OnError::Log, watchdog);
     }
 
     /// Cancels a request that could not be sent, or whose worker does not respond, and notifies the reader.
@@ -317,7 +321,7 @@ impl LogRequests {
     }
 
     /// Forwards a worker's lines until the worker has sent all of them or the reader disconnects.
-    pub async fn publish(
+    pub async fn forward_worker_lines(
         &self,
         node: NodeId,
         mut stream: Streaming<pb::PublishLogsRequest>,

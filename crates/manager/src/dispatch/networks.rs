@@ -8,13 +8,13 @@ use cluster_model::spec::EndpointMode;
 use cluster_model::{NodeId, NodeState, ServiceId, State, StateDiff, Task, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 
-use super::volumes::{is_hidden, tasks_awaiting_restore};
+use super::volumes::{is_hidden_from_clients, tasks_awaiting_restore};
 
 /// Maximum number of nodes, services and tasks in one message, which keeps it below 200 KB.
 const MAX_ENTRIES_PER_MESSAGE: usize = 2000;
 
 /// Encodes the full network state. The result is empty if the cluster has no network.
-pub fn full(state: &State) -> Vec<pb::Networks> {
+pub fn encode_full(state: &State) -> Vec<pb::Networks> {
     if state.network_pool().is_none() {
         return Vec::new();
     }
@@ -38,10 +38,10 @@ pub fn full(state: &State) -> Vec<pb::Networks> {
 }
 
 /// Encodes the changes that bring a worker from `old` to `new`.
-pub fn delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Networks> {
+pub fn encode_delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Networks> {
     let Some(_) = new.network_pool() else { return Vec::new() };
     if old.network_pool().is_none() {
-        return full(new);
+        return encode_full(new);
     }
     let (before, current) = (network_definitions(old), network_definitions(new));
     let mut delta = if before == current { pb::Networks::default() } else { current };
@@ -56,10 +56,11 @@ pub fn delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Networks>
     // Services that workers did not know before. Their tasks may already run, and must be sent too.
     let mut added: BTreeSet<ServiceId> = BTreeSet::new();
     let delta_entry = |id| Some(pb::NetworkService { delta: true, ..service_entry(new, id)? });
-    // Compare all services in two cases: no services are sent until the first node has a router, and a new network may
-    // assign addresses to existing services.
+    // Two changes affect all services. Services are sent only once some node has a router, so the first router adds all
+    // of them. A new network may assign addresses to existing services.
     let ids = |state: &State| state.networks().map(|network| network.id).collect::<Vec<_>>();
-    let affects_all = old.has_routers() != new.has_routers() || ids(old) != ids(new);
+    let affects_all =
+        old.has_node_address_blocks() != new.has_node_address_blocks() || ids(old) != ids(new);
     let all = [old, new].into_iter().flat_map(|state| state.services().map(|service| service.id));
     let all = all.filter(|_| affects_all);
     let affected: BTreeSet<ServiceId> = changes.services.iter().copied().chain(all).collect();
@@ -138,7 +139,7 @@ fn affected_nodes(old: &State, new: &State, changes: &StateDiff) -> BTreeSet<Nod
     let is_removed = |network: &&Network| new.networks().all(|other| other.id != network.id);
     nodes.extend(old.networks().filter(is_removed).flat_map(Network::nodes));
     let task_nodes = changes.tasks.iter().filter_map(|change| change.node);
-    nodes.extend(task_nodes.filter(|node| new.is_down(*node)));
+    nodes.extend(task_nodes.filter(|node| new.is_node_down(*node)));
     nodes
 }
 
@@ -163,7 +164,7 @@ fn network_definitions(state: &State) -> pb::Networks {
 /// Encodes a node with its address blocks. Returns `None` once the node is down and has no tasks left.
 fn node_entry(state: &State, id: NodeId) -> Option<pb::NetworkNode> {
     let node = state.node(id)?;
-    if node.state == NodeState::Down && state.usage(id).tasks == 0 {
+    if node.state == NodeState::Down && state.node_usage(id).tasks == 0 {
         return None;
     }
     let blocks = state.networks().flat_map(|network| network.blocks_of(BlockOwner::Node(id)));
@@ -185,12 +186,13 @@ fn node_entry(state: &State, id: NodeId) -> Option<pb::NetworkNode> {
 
 /// Encodes a service without its tasks.
 fn service_entry(state: &State, id: ServiceId) -> Option<pb::NetworkService> {
-    let service = state.service(id).filter(|service| !service.removed && state.has_routers())?;
-    let has_address = service.spec.task.container.options.endpoint_mode == EndpointMode::Vip;
+    let service =
+        state.service(id).filter(|service| !service.removed && state.has_node_address_blocks())?;
+    let has_vip = service.spec.task.container.options.endpoint_mode == EndpointMode::Vip;
     let memberships = state.addresses_of_service(service).map(|(network, address, aliases)| {
         pb::NetworkMembership {
             network_id: network.to_string(),
-            address: if has_address { address.to_string() } else { String::new() },
+            address: if has_vip { address.to_string() } else { String::new() },
             aliases: aliases.to_vec(),
         }
     });
@@ -210,7 +212,7 @@ fn task_entry(state: &State, id: TaskId) -> Option<pb::NetworkTask> {
     let task = state.task(id).filter(|task| task.is_up())?;
     state.node(task.node?).filter(|node| node.state == NodeState::Ready)?;
     let addresses = task_addresses(state, task);
-    let hidden = is_hidden(state, task);
+    let hidden = is_hidden_from_clients(state, task);
     (!addresses.is_empty()).then(|| pb::NetworkTask {
         task_id: id.to_string(),
         slot: task.slot,

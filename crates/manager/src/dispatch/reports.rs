@@ -19,8 +19,8 @@ use crate::store;
 pub const QUEUE_CAPACITY: usize = 1024;
 /// Number of reports at which a proposal takes no further batches.
 const MAX_REPORTS_PER_PROPOSAL: usize = 4096;
-/// Limit for the message text in one proposal. One session's batch, which the message size limit bounds, can come on
-/// top; the sum stays below the maximum command size.
+/// Total size of the reports' message texts at which a proposal takes no further batches. The last batch can exceed
+/// this limit by at most one gRPC message, and the sum still stays below the maximum command size.
 const MAX_TEXT_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum number of attempts per proposal. Each attempt waits for a leader.
 const MAX_ATTEMPTS: u32 = 20;

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use super::{DispatchState, volumes};
 
 /// Minimum interval between endpoint deltas, per session. Every session receives every delta, so consecutive changes
-/// are coalesced for longer when there are more sessions. The delay is negligible with a few workers, and 60 ms with
-/// 2,000 on this manager.
+/// are coalesced for longer when there are more sessions. The interval is negligible with a few workers, and 60 ms when
+/// 2,000 workers are connected to this manager.
 const DELTA_DELAY_PER_SESSION: Duration = Duration::from_micros(30);
 
 /// Runs for as long as the manager does. All sessions are cancelled when this function returns.
@@ -33,7 +33,7 @@ pub async fn run(dispatch: Arc<DispatchState>) {
         let is_leader = leadership.borrow().this_node_leads_and_caught_up;
         let state = dispatch.raft.view().state;
         let changes = state.changes(&last);
-        dispatch.counts.apply_changes(&last, &state, &changes);
+        dispatch.task_counts.apply_changes(&last, &state, &changes);
         let had_restores = dispatch.volumes.has_restores();
         dispatch.volumes.update(&state, &changes.volumes);
         wake_affected_sessions(
@@ -49,7 +49,7 @@ pub async fn run(dispatch: Arc<DispatchState>) {
             let sessions = u32::try_from(dispatch.endpoints.publish(&state)).unwrap_or(u32::MAX);
             next_delta = next_delta.max(now + DELTA_DELAY_PER_SESSION * sessions);
         }
-        dispatch.failures.record_changes(&last, &state, &changes, is_leader);
+        dispatch.failure_counters.record_changes(&last, &state, &changes, is_leader);
         last = state;
     }
 }
@@ -62,7 +62,8 @@ fn wake_affected_sessions(
     has_restores: bool,
 ) {
     let sessions = &dispatch.sessions;
-    for change in changes.tasks.iter().filter(|change| change.assignment) {
+    for change in changes.tasks.iter().filter(|change| change.affects_assignment) {
+        // A mutant is a deliberate bug that tests enable, to prove that they detect it.
         if let Some(node) = change.node.filter(|_| !is(Mutant::LostWakeUp)) {
             sessions.mark_dirty(node, change.task);
         }

@@ -19,18 +19,18 @@ pub struct ScrapeConfigCache {
 }
 
 impl ScrapeConfigCache {
-    /// Returns the current configuration and updates `seen`. Returns `None` if the receiver already has this version,
-    /// or if the cluster never had a token.
+    /// Returns the current configuration and updates `last_sent`. Returns `None` if the receiver already has this
+    /// version, or if the cluster never had a token.
     pub fn config_if_changed(
         &self,
         state: &State,
-        seen: &mut Option<ScrapeVersions>,
+        last_sent: &mut Option<ScrapeVersions>,
         now_ms: u64,
     ) -> Option<pb::Scraping> {
         let scraping = &state.monitoring().scraping;
         let versions =
             (scraping.version, state.security().map_or(0, |security| security.trust_version));
-        if scraping.version == 0 || seen.replace(versions) == Some(versions) {
+        if scraping.version == 0 || last_sent.replace(versions) == Some(versions) {
             return None;
         }
         let Some(access) = &scraping.access else { return Some(pb::Scraping::default()) };

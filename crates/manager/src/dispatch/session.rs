@@ -2,8 +2,10 @@
 //!
 //! *Flow*: the worker sends a hello. The manager subscribes to changes before it reads the state. It sends a welcome,
 //! the full set of assignments (unless the worker already has exactly that set) and the full set of endpoints. After
-//! that it sends deltas of both, acknowledgements of reports, and log requests. `inbound` never waits for the writes of
-//! `outbound`, so that the heartbeats of a worker that reads slowly still count.
+//! that it sends deltas of both, acknowledgements of reports, and log requests.
+//!
+//! The `inbound` half never waits for the writes of the `outbound` half, so that the heartbeats of a worker that reads
+//! slowly still count.
 //!
 //! *Guarantees*: assignment messages are numbered without gaps and carry a (term, version) stamp. A session that cannot
 //! keep up is closed; messages are never skipped silently. A session is also closed if the state records a later boot
@@ -59,6 +61,7 @@ type SessionSender = mpsc::Sender<Result<pb::ManagerMessage, Status>>;
 #[derive(Clone, Copy, Debug)]
 struct WorkerInstance {
     node: NodeId,
+    /// Counter that increases with each start of the worker.
     boot: u64,
 }
 
@@ -157,7 +160,7 @@ async fn receive_hello(
                 supports: SupportedRequests {
                     image_requests: hello.knows_image_requests,
                     exec: hello.knows_exec,
-                    search: ClusterVersion::from(hello.understands) >= ClusterVersion::V0_3,
+                    log_search: ClusterVersion::from(hello.understands) >= ClusterVersion::V0_3,
                 },
             })
         }
@@ -174,7 +177,7 @@ async fn serve(
     messages: Streaming<pb::WorkerMessage>,
     out: SessionSender,
 ) -> Result<(), ApiError> {
-    let WorkerHello { description, assignments_digest: held, supports } = hello;
+    let WorkerHello { description, assignments_digest: held_digest, supports } = hello;
     let worker = WorkerInstance { node, boot: description.boot };
     let features = WorkerFeatures {
         version: description.worker.version,
@@ -205,7 +208,7 @@ async fn serve(
     let outbound = OutboundHandler::new(dispatch, worker, mailbox.clone(), out, features, &shared);
     tokio::select! {
         ended = inbound.run(messages) => ended,
-        ended = outbound.run(held, endpoints, recorded, requests) => ended,
+        ended = outbound.run(held_digest, endpoints, recorded, requests) => ended,
         reason = mailbox.closed() => Err(ApiError::new(Code::Stopping, reason)),
     }
 }
@@ -241,8 +244,8 @@ struct SessionGuard<'a> {
 impl Drop for SessionGuard<'_> {
     fn drop(&mut self) {
         self.dispatch.sessions.close(self.node, self.session);
-        self.dispatch.loads.set_session(self.session, RequestCounts::new());
-        self.dispatch.log_targets.session_ended(self.node, self.session);
+        self.dispatch.request_loads.set_session_counts(self.session, RequestCounts::new());
+        self.dispatch.log_targets.remove_session_report(self.node, self.session);
         self.dispatch.usage.remove_session(self.node, self.session);
     }
 }

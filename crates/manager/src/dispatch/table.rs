@@ -15,11 +15,11 @@ const SUPERSEDED_REASON: &str = "a newer session of this node took over";
 
 /// Passes wake-ups, dirty tasks and requests from other components to a session.
 pub struct SessionMailbox {
-    pub session: u64,
+    pub session_id: u64,
     /// The boot counter of the worker process that owns this session.
     pub boot: u64,
     opened_at: Instant,
-    dirty: Mutex<BTreeSet<TaskId>>,
+    dirty_tasks: Mutex<BTreeSet<TaskId>>,
     pub wake: Notify,
     /// Holds the reason once the session has to end.
     close_reason: watch::Sender<Option<&'static str>>,
@@ -34,13 +34,13 @@ pub struct SupportedRequests {
     pub image_requests: bool,
     pub exec: bool,
     /// Whether the worker can search logs, and serve the last lines of other workers.
-    pub search: bool,
+    pub log_search: bool,
 }
 
 impl SessionMailbox {
     /// Takes the tasks that changed since the last call.
     pub fn take_dirty(&self) -> BTreeSet<TaskId> {
-        std::mem::take(&mut *lock(&self.dirty))
+        std::mem::take(&mut *lock(&self.dirty_tasks))
     }
 
     /// Resolves with the reason when the session is asked to end.
@@ -85,10 +85,10 @@ impl SessionTable {
     ) -> (Arc<SessionMailbox>, mpsc::Receiver<ToWorker>) {
         let (requests, receiver) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         let mailbox = Arc::new(SessionMailbox {
-            session,
+            session_id: session,
             boot,
             opened_at: Instant::now(),
-            dirty: Mutex::default(),
+            dirty_tasks: Mutex::default(),
             wake: Notify::new(),
             close_reason: watch::Sender::new(None),
             requests,
@@ -104,7 +104,7 @@ impl SessionTable {
     /// Removes a session, unless a newer session of the node has replaced it.
     pub fn close(&self, node: NodeId, session: u64) {
         let mut by_node = lock(&self.by_node);
-        if by_node.get(&node).is_some_and(|mailbox| mailbox.session == session) {
+        if by_node.get(&node).is_some_and(|mailbox| mailbox.session_id == session) {
             by_node.remove(&node);
         }
     }
@@ -135,7 +135,7 @@ impl SessionTable {
     /// Marks a task as dirty and wakes the node's session.
     pub fn mark_dirty(&self, node: NodeId, task: TaskId) {
         if let Some(mailbox) = self.get(node) {
-            lock(&mailbox.dirty).insert(task);
+            lock(&mailbox.dirty_tasks).insert(task);
             mailbox.wake.notify_one();
         }
     }

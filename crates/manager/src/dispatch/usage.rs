@@ -37,7 +37,7 @@ pub struct UsageTable {
 struct UsageEntry {
     session: u64,
     /// The latest sample and its arrival time. Its services are sorted by id.
-    last: Option<(Instant, Usage)>,
+    last_sample: Option<(Instant, Usage)>,
     /// When fast sampling was last requested, and when it was last requested per task.
     requested_at: Option<Instant>,
     requested_by_task_at: Option<Instant>,
@@ -59,7 +59,7 @@ impl UsageTable {
         let mut nodes = lock(&self.nodes);
         let entry = session_entry(&mut nodes, node, session);
         entry.pending_watch.take_if(|(_, by_task)| usage.by_task || !*by_task);
-        entry.last = Some((Instant::now(), usage));
+        entry.last_sample = Some((Instant::now(), usage));
     }
 
     /// Drops the usage of a session that has ended. The worker resends it in its next session.
@@ -75,7 +75,7 @@ impl UsageTable {
         let node_ids = || request.node_ids.iter().copied().map(NodeId);
         if request.watch {
             let by_task = !request.task_ids.is_empty();
-            node_ids().for_each(|node| self.watch(node, by_task));
+            node_ids().for_each(|node| self.request_fast_sampling(node, by_task));
             let deadline = Instant::now() + FIRST_SAMPLE_TIMEOUT;
             while Instant::now() < deadline && node_ids().any(|node| self.awaits_first_sample(node))
             {
@@ -86,7 +86,7 @@ impl UsageTable {
         // Lock once per node, so that sessions are not blocked for the whole request.
         let fresh_sample = |node: NodeId| {
             let nodes = lock(&self.nodes);
-            let (arrived, usage) = nodes.get(&node)?.last.as_ref()?;
+            let (arrived, usage) = nodes.get(&node)?.last_sample.as_ref()?;
             let age_ms = usage.age_ms.saturating_add(arrived.elapsed().as_millis() as u64);
             let usage = Usage {
                 age_ms,
@@ -99,11 +99,11 @@ impl UsageTable {
         CollectUsageResponse { nodes: node_ids().filter_map(fresh_sample).collect() }
     }
 
-    fn watch(&self, node: NodeId, by_task: bool) {
+    fn request_fast_sampling(&self, node: NodeId, by_task: bool) {
         // Lock first: a session that ends now is then removed after this call, and leaves no entry behind.
         let mut nodes = lock(&self.nodes);
         let Some(mailbox) = self.sessions.get(node) else { return };
-        let entry = session_entry(&mut nodes, node, mailbox.session);
+        let entry = session_entry(&mut nodes, node, mailbox.session_id);
         let elapsed = if by_task { entry.requested_by_task_at } else { entry.requested_at }
             .map(|at| at.elapsed());
         if elapsed.is_some_and(|elapsed| elapsed < WATCH_DURATION / 2) {

@@ -24,10 +24,10 @@ use cluster_planner::transfers;
 use cluster_raft::RaftNode;
 
 use super::DispatchState;
-use super::images::{ImageRequests, with_digest};
+use super::images::{ImageRequests, pinned_image_reference};
 use crate::store;
 pub(super) use index::{NodeVolumes, VolumeIndex};
-pub(super) use isolation::{is_hidden, tasks_awaiting_restore};
+pub(super) use isolation::{is_hidden_from_clients, tasks_awaiting_restore};
 use protection::NamedPart;
 pub use protection::{nodes_to_wake, repository};
 
@@ -47,7 +47,7 @@ pub fn task_volumes(state: &State, task: &Task) -> Vec<pb::TaskVolume> {
     let Some(spec) = spec.filter(|spec| state.uses_volume_objects(spec)) else { return Vec::new() };
     let stored = state.parts_of_task(task).map(|(name, volume, part, stored)| pb::TaskVolume {
         name: name.to_owned(),
-        copy: Some(part_copy(&volume.copy(name, part, stored.epoch))),
+        copy: Some(part_copy(&volume.part_copy(name, part, stored.epoch))),
         written: stored.written,
         alone: volume.is_single_writer(service) && spec.writes_volume(name),
         size_bytes: volume.spec.size_limit(stored.form),
@@ -77,7 +77,7 @@ pub(super) fn build_work(state: &State, node: NodeId, volumes: &NodeVolumes) -> 
         work.receive = incoming_transfers(state, node);
     }
     if state.has_had_protection() {
-        protection::add_work(state, node, volumes, &mut work);
+        protection::add_protection_work(state, node, volumes, &mut work);
         backup_sets::add_partners(state, &mut work.restore);
         work.isolate = isolation::isolated_tasks(state, node, volumes);
     }
@@ -86,34 +86,38 @@ pub(super) fn build_work(state: &State, node: NodeId, volumes: &NodeVolumes) -> 
 
 fn incoming_transfers(state: &State, node: NodeId) -> Vec<pb::ReceivePart> {
     let incoming = state.transfers().filter(|(.., transfer)| transfer.to == node);
-    let orders = incoming.map(|(name, volume, part, record, transfer)| pb::ReceivePart {
+    let assignments = incoming.map(|(name, volume, part, record, transfer)| pb::ReceivePart {
         ticket: transfer.ticket,
-        to: Some(part_copy(&volume.copy(name, part, transfer.epoch))),
+        to: Some(part_copy(&volume.part_copy(name, part, transfer.epoch))),
         size_bytes: volume.spec.size_bytes,
         from_node_id: transfer.source_node(record).to_string(),
         images: images_for_part(state, record, node),
         btrfs: transfer.form == Some(StorageKind::Btrfs),
     });
-    orders.collect()
+    assignments.collect()
 }
 
 /// Returns the images that the tasks of a part would need on `node`.
 fn images_for_part(state: &State, part: &Part, node: NodeId) -> Vec<String> {
-    let specs = state.tasks_following_part(part, node).filter_map(|task| {
+    let specs = state.tasks_to_move_with_part(part, node).filter_map(|task| {
         let service = state.service(task.service)?;
         service.task_spec(task.revision)
     });
-    let images: BTreeSet<String> = specs.map(|spec| with_digest(&spec.container)).collect();
+    let images: BTreeSet<String> =
+        specs.map(|spec| pinned_image_reference(&spec.container)).collect();
     images.into_iter().collect()
 }
 
 /// Measures the disk usage of parts, on the nodes that respond in time.
-pub async fn measure(workers: &ImageRequests, state: &State) -> PartMeasurements {
+pub async fn measure_parts(workers: &ImageRequests, state: &State) -> PartMeasurements {
     request_measurements(workers, parts_by_node(state, false)).await
 }
 
 /// Measures only the parts that have a size limit. That is cheap, because their nodes need not count files.
-pub async fn measure_sized(workers: &ImageRequests, state: &State) -> PartMeasurements {
+pub async fn measure_size_limited_parts(
+    workers: &ImageRequests,
+    state: &State,
+) -> PartMeasurements {
     request_measurements(workers, parts_by_node(state, true)).await
 }
 
@@ -122,9 +126,11 @@ fn parts_by_node(state: &State, only_sized: bool) -> Vec<(NodeId, Vec<pb::SizedP
         let NamedPart { volume, record, .. } = part;
         let primary = (record.epoch > 0 && !record.lost).then_some((record.home, record.epoch));
         let second = record.second.as_ref().map(|second| (second.node, second.epoch));
-        let reachable = primary.into_iter().chain(second).filter(|(node, _)| !state.is_down(*node));
+        let reachable =
+            primary.into_iter().chain(second).filter(|(node, _)| !state.is_node_down(*node));
         reachable.map(move |(node, epoch)| {
-            let (copy, size_bytes) = (part.copy_at(epoch), volume.spec.size_limit(record.form));
+            let (copy, size_bytes) =
+                (part.copy_at_epoch(epoch), volume.spec.size_limit(record.form));
             (node, pb::SizedPart { copy, size_bytes, ..pb::SizedPart::default() })
         })
     });
@@ -159,7 +165,7 @@ async fn request_measurements(
 fn sized_parts(state: &State, node: NodeId, volumes: &NodeVolumes) -> Vec<pb::SizedPart> {
     let local = volumes.parts(state).filter(|part| part.record.home == node && part.record.written);
     let parts = local.map(|part| pb::SizedPart {
-        copy: part.copy_at(part.record.epoch),
+        copy: part.copy_at_epoch(part.record.epoch),
         size_bytes: part.volume.spec.size_limit(part.record.form),
         snapshots: part.volume.spec.protection.snapshots_kept(),
         known_snapshots: part.record.snapshots.iter().map(|snapshot| snapshot.number).collect(),
@@ -183,8 +189,8 @@ fn outgoing_transfer(state: &State, sending: &TransferPass<'_>) -> Option<pb::Se
         part_name: sending.part_name,
         record,
     };
-    let copy_at = |epoch| part.copy_at(epoch);
-    let is_converted = volume.part_storage(record) != volume.spec.form(transfer.form);
+    let copy_at = |epoch| part.copy_at_epoch(epoch);
+    let is_converted = volume.part_storage(record) != volume.spec.resolve_storage(transfer.form);
     Some(pb::SendPart {
         ticket: transfer.ticket,
         from: copy_at(sending.part.epoch),
@@ -261,10 +267,10 @@ fn transfer_command(
     Some(Command::RecordVolumes { node, copied, discarded: discarded.collect(), at_ms })
 }
 
-/// Returns why the destination of a transfer can no longer run the part's tasks. These tasks are stopped next, which
-/// must not happen in that case.
+/// Returns the reason if the destination of a transfer can no longer run the part's tasks. The transfer must then fail,
+/// because its next step would stop these tasks.
 fn transfer_blocker(state: &State, ticket: u64) -> Option<String> {
     let mut open = state.transfers().filter(|(.., transfer)| !transfer.closed);
     let (volume, _, part, _, transfer) = open.find(|(.., transfer)| transfer.ticket == ticket)?;
-    transfers::destination_misfit(state, volume, part, transfer.to)
+    transfers::destination_obstacle(state, volume, part, transfer.to)
 }

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// A tick that is later than this indicates an overload: heartbeats and handshakes are delayed just as long. A worker
-/// abandons its manager after 1.7 s.
+/// A tick that is later than this indicates an overload, because heartbeats and handshakes are delayed just as long.
+/// The threshold is well below the 1.7 s after which a worker abandons its manager.
 const LATE_THRESHOLD: Duration = Duration::from_millis(300);
 /// Late ticks that are less than this far apart belong to the same overload period.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);

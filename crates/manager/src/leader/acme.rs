@@ -46,24 +46,24 @@ async fn run_issuance(
     accounts: Arc<AccountManager>,
 ) -> anyhow::Result<()> {
     let mut feed = context.raft.subscribe_applied();
-    let (mut memory, mut last_ms) = (AcmeJobTracker::default(), 0);
+    let (mut tracker, mut last_ms) = (AcmeJobTracker::default(), 0);
     // Dropping the set with this loop aborts the jobs.
     let mut jobs = JoinSet::new();
     loop {
         feed.mark_unchanged();
-        let (state, now_ms) = (context.raft.view().state, context.clock.date_ms());
+        let (state, now_ms) = (context.raft.view().state, context.clock.wall_clock_ms());
         if now_ms < std::mem::replace(&mut last_ms, now_ms) {
-            memory.reset_timers();
+            tracker.reset_timers();
         }
         let started = Instant::now();
         let mut plan;
-        (memory, plan) = compute_plan(&context, &state, memory, now_ms).await?;
+        (tracker, plan) = compute_plan(&context, &state, tracker, now_ms).await?;
         // A pass checks every host, so passes are less frequent when there are more hosts.
-        let earliest = Instant::now() + DEBOUNCE.max(started.elapsed() * 10);
+        let earliest_next_pass = Instant::now() + DEBOUNCE.max(started.elapsed() * 10);
         let wait = plan.wake_at_ms.map(|at_ms| Duration::from_millis(at_ms - now_ms));
         let mut wake = started + wait.map_or(MAX_PASS_INTERVAL, |wait| wait.min(MAX_PASS_INTERVAL));
         for (name, job) in std::mem::take(&mut plan.jobs) {
-            memory.start_job(&name, job, now_ms);
+            tracker.start_job(&name, job, now_ms);
             let mut host = HostJob::new(&context, &state, name);
             let accounts = accounts.clone();
             jobs.spawn(async move { (run_job(job, &mut host, &accounts).await, host) });
@@ -84,10 +84,10 @@ async fn run_issuance(
                 break None;
             }
         };
-        sleep_until(earliest).await;
+        sleep_until(earliest_next_pass).await;
         while let Some(job) = finished.take().or_else(|| jobs.try_join_next()) {
             let (outcome, host) = job?;
-            memory.finish_job(&host.state, &host.name, outcome, context.clock.date_ms());
+            tracker.finish_job(&host.state, &host.name, outcome, context.clock.wall_clock_ms());
         }
     }
 }
@@ -102,16 +102,16 @@ fn affects_certificates(before: &State, after: &State) -> bool {
 async fn compute_plan(
     context: &ManagerContext,
     state: &State,
-    mut memory: AcmeJobTracker,
+    mut tracker: AcmeJobTracker,
     now_ms: u64,
 ) -> anyhow::Result<(AcmeJobTracker, AcmePlan)> {
     let state = state.clone();
     let pass = move || {
-        memory.retain_routed(&state);
-        let plan = acme::plan(&state, &memory, now_ms);
-        (memory, plan)
+        tracker.retain_routed_hosts(&state);
+        let plan = acme::plan(&state, &tracker, now_ms);
+        (tracker, plan)
     };
-    Ok(context.background.run(pass).await?)
+    Ok(context.background_executor.run(pass).await?)
 }
 
 /// Commits the steps of a plan that need no external service: clean-up, and certificates from the internal CA.
@@ -121,11 +121,11 @@ async fn commit_local_steps(
     plan: AcmePlan,
     now_ms: u64,
 ) -> anyhow::Result<()> {
-    let AcmePlan { cleanup: mut steps, internal, .. } = plan;
+    let AcmePlan { cleanup: mut steps, internal_ca_hosts: internal, .. } = plan;
     if !internal.is_empty() {
         let (ca, state) = (route_ca::get_or_create(context, state).await?, state.clone());
-        let issue = move || route_ca::issue(&ca, &state, internal, now_ms);
-        steps.extend(context.background.run(issue).await??);
+        let issue = move || route_ca::issue_certificates(&ca, &state, internal, now_ms);
+        steps.extend(context.background_executor.run(issue).await??);
     }
     if !steps.is_empty() {
         context.propose(Command::ChangeCertificates(CertificateChange::Advance(steps))).await?;

@@ -57,7 +57,7 @@ impl AlertLoop {
 }
 
 /// Proposes a change to the alert state, and waits until it is applied.
-pub async fn change(context: &ManagerContext, change: AlertChange) -> Result<(), ApiError> {
+pub async fn propose_change(context: &ManagerContext, change: AlertChange) -> Result<(), ApiError> {
     let (change, at_ms) = (MonitoringChange::Alerts(change), context.clock.now_ms());
     context.propose(Command::ChangeMonitoring { change, at_ms }).await.map(drop)
 }
@@ -66,7 +66,7 @@ pub async fn change(context: &ManagerContext, change: AlertChange) -> Result<(),
 pub fn planner_now(context: &ManagerContext) -> PlanTime {
     let clock = context.clock.reading();
     let leads_since = context.health.leader_since().unwrap_or_else(Instant::now);
-    let (date_ms, leads_since_ms) = (context.clock.date_ms(), clock.at_ms(leads_since));
+    let (date_ms, leads_since_ms) = (context.clock.wall_clock_ms(), clock.at_ms(leads_since));
     PlanTime {
         ms: clock.now_ms(),
         wall_ms: date_ms,
@@ -112,7 +112,7 @@ async fn evaluate(context: ManagerContext, warnings: watch::Receiver<Arc<Vec<Clu
             return;
         }
         let uptime_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let evaluation = context.background.run(move || {
+        let evaluation = context.background_executor.run(move || {
             let record = evaluator.plan(&state, &warnings, now, uptime_ms, &mut random_id);
             (evaluator, record)
         });
@@ -122,7 +122,8 @@ async fn evaluate(context: ManagerContext, warnings: watch::Receiver<Arc<Vec<Clu
             Default::default()
         });
         if let Some(record) = record
-            && let Err(failure) = change(&context, AlertChange::Record(Box::new(record))).await
+            && let Err(failure) =
+                propose_change(&context, AlertChange::Record(Box::new(record))).await
         {
             tracing::warn!(reason = %failure, "failed to record alerts");
         }
@@ -136,7 +137,7 @@ struct AlertSenders {
     tasks: JoinSet<()>,
     /// The running senders, by target name.
     running: BTreeMap<String, (DeliveryConfig, AbortHandle)>,
-    lines: LastLinesCache,
+    log_lines: LastLinesCache,
     wake: watch::Sender<()>,
 }
 
@@ -147,7 +148,7 @@ impl AlertSenders {
         while self.tasks.try_join_next().is_some() {}
         let state = context.raft.view().state;
         let alerts = &state.monitoring().alerts;
-        self.lines.prefetch(context, alerts, &mut self.tasks);
+        self.log_lines.prefetch(context, alerts, &mut self.tasks);
         let mut before = std::mem::take(&mut self.running);
         for (name, target) in &alerts.targets {
             let config = DeliveryConfig::from_spec(&state, &target.spec);
@@ -157,7 +158,7 @@ impl AlertSenders {
                 before.get(name).is_some_and(is_same).then(|| before.remove(name)).flatten();
             let running = reused.unwrap_or_else(|| {
                 let sender = AlertSender::new(context.clone(), name.clone(), config.clone());
-                let running = sender.run(self.lines.clone(), self.wake.subscribe());
+                let running = sender.run(self.log_lines.clone(), self.wake.subscribe());
                 (config, self.tasks.spawn(running))
             });
             self.running.insert(name.clone(), running);

@@ -23,7 +23,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         match context.propose(Command::Secure(step)).await {
             Ok(_) => {
                 let phase =
-                    context.raft.view().state.rotation().map(|rotation| rotation.phase.as_str());
+                    context.raft.view().state.ca_rotation().map(|rotation| rotation.phase.as_str());
                 tracing::info!(phase = phase.unwrap_or("done"), "advanced the CA rotation");
             }
             Err(failure) => {

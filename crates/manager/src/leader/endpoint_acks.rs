@@ -23,7 +23,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         let state = context.raft.view().state;
         let started = Instant::now();
         // Usually the latest version is already acknowledged, and the nodes need not be scanned.
-        if context.dispatch.endpoints.withdrawn() < state.endpoints_version() {
+        if context.dispatch.endpoints.version_acked_by_all() < state.endpoints_version() {
             publish_acked_version(&context, &state);
         }
         let delay = DEBOUNCE.max(started.elapsed() * 4);
@@ -41,5 +41,5 @@ fn publish_acked_version(context: &ManagerContext, state: &State) {
     let ready = state.nodes().filter(|node| node.state == NodeState::Ready).map(|node| node.id);
     let version = context.dispatch.live_nodes.acknowledged_by_all(ready);
     // Without any live worker, the current version counts as acknowledged.
-    context.dispatch.endpoints.raise_withdrawn(version.min(state.endpoints_version()));
+    context.dispatch.endpoints.raise_acked_by_all(version.min(state.endpoints_version()));
 }

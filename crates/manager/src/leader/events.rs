@@ -31,9 +31,12 @@ async fn record_events(context: &ManagerContext, term: u64) -> Result<(), cluste
     let state = context.raft.view().state;
     let (is_expensive, leader) =
         (state.unassigned_tasks().nth(MAX_INLINE_TASKS).is_some(), context.node_id);
-    let find = move || cluster_planner::events::unrecorded(&state, leader, term, at_ms);
-    let events =
-        if is_expensive { context.background.run(find).await.unwrap_or_default() } else { find() };
+    let find = move || cluster_planner::events::unrecorded_events(&state, leader, term, at_ms);
+    let events = if is_expensive {
+        context.background_executor.run(find).await.unwrap_or_default()
+    } else {
+        find()
+    };
     if !events.is_empty() {
         context.propose(Command::RecordEvents { events, at_ms }).await?;
     }

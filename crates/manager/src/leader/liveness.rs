@@ -10,8 +10,8 @@
 //! These grace periods end after 45 s (or one lease, if that is longer). A lost node is therefore replaced within 48 s,
 //! unless a pause took more than half of that time.
 //!
-//! When the lease is shortened, every ready node starts a new lease, so that a gap that was allowed until then does not
-//! count.
+//! When the lease duration is reduced, every ready node starts a new lease. Otherwise a gap between heartbeats that the
+//! old duration allowed could mark the node as down.
 //!
 //! Rejected alternatives: a grace period for as long as other workers are reconnecting (workers of the remaining
 //! managers were still declared down), and a rate limit on declaring nodes down (a failed rack would have to wait).
@@ -33,8 +33,8 @@ const GRACE_LEASES: u32 = 2;
 /// Maximum total grace period of a node, unless one lease is longer. After it the node has one more lease. Kubernetes
 /// gives every node 40 to 50 s.
 const MAX_GRACE_PERIOD: Duration = Duration::from_secs(45);
-/// After this time the other managers have reported their live nodes to a new leader, and each worker has sent a
-/// heartbeat. A node that is still missing had its session with the previous leader.
+/// Delay before a new leader looks for orphans: workers whose session was with the previous leader. By then the other
+/// managers have reported their live nodes and each worker has sent a heartbeat, so only orphans are still missing.
 const ORPHAN_CHECK_DELAY: Duration = Duration::from_millis(1500);
 
 /// Runs the lease checks. A new leader has not seen any node yet, so each node counts as seen at `since`.
@@ -44,24 +44,25 @@ pub async fn run(context: ManagerContext, since: Instant) -> anyhow::Result<()> 
         // Read the time first: if this process is paused after this point, leases are still checked against this time.
         let (now, clock) = (Instant::now(), context.clock.reading());
         let now_ms = clock.at_ms(now);
-        context.dispatch.contact.confirm();
+        context.dispatch.leader_contact.record_contact();
         let view = context.raft.view();
         let Some(lease_ms) = view.state.cluster().map(|cluster| cluster.lease_ms) else {
             tokio::time::sleep(MAX_CHECK_INTERVAL).await;
             continue;
         };
         leases.update(&view.state, now);
-        leases.set_length(lease_ms, now);
+        leases.set_lease_duration(lease_ms, now);
         let (lease, live_nodes) = (Duration::from_millis(lease_ms), &context.dispatch.live_nodes);
         let orphan_delay = ORPHAN_CHECK_DELAY.min(lease / 2);
         if let Some(orphans) =
             leases.take_orphans(now, orphan_delay, |node| live_nodes.last_seen(node))
         {
-            let workers = live_nodes.record_orphans(&orphans, leases.since, lease);
+            let workers = live_nodes.grant_grace_to_orphans(&orphans, leases.since, lease);
             tracing::debug!(workers, "workers not seen since this manager became the leader");
         }
         let grace = lease * GRACE_LEASES;
-        let after_pause = context.dispatch.contact.resumed_at().map(|resumed| resumed + grace);
+        let after_pause =
+            context.dispatch.leader_contact.resumed_at().map(|resumed| resumed + grace);
         let after_overload = context.health.overload_grace_deadline(grace);
         let last_seen = |node: NodeId| {
             let seen = leases.last_seen(node, live_nodes.last_seen(node));
@@ -117,7 +118,7 @@ async fn declare_down(context: &ManagerContext, changes: Vec<PlanStep>) {
 struct LeaseTracker {
     since: Instant,
     updated_at: Instant,
-    ready: BTreeMap<NodeId, Instant>,
+    lease_starts: BTreeMap<NodeId, Instant>,
     /// The cluster's lease duration as last seen, or 0 before the first check.
     lease_ms: u64,
     is_first_update: bool,
@@ -130,7 +131,7 @@ impl LeaseTracker {
         Self {
             since,
             updated_at: since,
-            ready: BTreeMap::new(),
+            lease_starts: BTreeMap::new(),
             lease_ms: 0,
             is_first_update: true,
             orphans_taken: false,
@@ -145,8 +146,8 @@ impl LeaseTracker {
         self.updated_at = now;
         let start = if self.is_first_update { self.since } else { now };
         self.is_first_update = false;
-        let previous = std::mem::take(&mut self.ready);
-        self.ready = state
+        let previous = std::mem::take(&mut self.lease_starts);
+        self.lease_starts = state
             .nodes()
             .filter(|node| node.state == NodeState::Ready)
             .map(|node| (node.id, previous.get(&node.id).copied().unwrap_or(start)))
@@ -154,9 +155,9 @@ impl LeaseTracker {
     }
 
     /// Restarts all leases if their length was reduced.
-    fn set_length(&mut self, lease_ms: u64, now: Instant) {
+    fn set_lease_duration(&mut self, lease_ms: u64, now: Instant) {
         if lease_ms < std::mem::replace(&mut self.lease_ms, lease_ms) {
-            self.ready.values_mut().for_each(|start| *start = now);
+            self.lease_starts.values_mut().for_each(|start| *start = now);
         }
     }
 
@@ -172,12 +173,12 @@ impl LeaseTracker {
             return None;
         }
         self.orphans_taken = true;
-        let ready = self.ready.keys().copied();
+        let ready = self.lease_starts.keys().copied();
         Some(ready.filter(|node| seen(*node).is_none_or(|at| at < self.since)).collect())
     }
 
     fn last_seen(&self, node: NodeId, seen: Option<Instant>) -> Instant {
-        let start = self.ready.get(&node).copied().unwrap_or(self.since);
+        let start = self.lease_starts.get(&node).copied().unwrap_or(self.since);
         seen.map_or(start, |seen| seen.max(start))
     }
 }
@@ -245,12 +246,12 @@ mod tests {
         let mut leases = LeaseTracker::new(since);
         leases.update(&state_with(&[1]), since);
         for lease_ms in [30_000, 30_000, 60_000] {
-            leases.set_length(lease_ms, later);
+            leases.set_lease_duration(lease_ms, later);
             assert_eq!(leases.last_seen(node, Some(since)), since);
         }
-        leases.set_length(3_000, later);
+        leases.set_lease_duration(3_000, later);
         leases.update(&state_with(&[1]), later + MAX_CHECK_INTERVAL);
-        leases.set_length(3_000, later + MAX_CHECK_INTERVAL);
+        leases.set_lease_duration(3_000, later + MAX_CHECK_INTERVAL);
         assert_eq!(leases.last_seen(node, Some(since)), later);
     }
 

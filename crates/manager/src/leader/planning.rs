@@ -1,5 +1,6 @@
-//! The planning loop: wakes, determines the changes, plans, and proposes the plan. A wake-up carries no data. The loop
-//! compares views of the state, and a periodic full pass must find nothing left to do.
+//! The planning loop: wakes, determines the changes, plans, and proposes the plan. A wake-up carries no data: the loop
+//! finds the changes by comparing views of the state. A periodic full pass plans all services, and should find nothing
+//! left to do.
 //!
 //! Full passes skip services in steady state, and debug builds verify this shortcut. Changed nodes and pending tasks
 //! are handled without waiting for a full pass.
@@ -61,7 +62,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         let before = last.replace(state.clone());
         // Plan at a lower priority than the sessions: a pass over thousands of tasks must not delay heartbeats, and its
         // plan cannot be dispatched faster than the sessions run.
-        let pass = context.background.run({
+        let pass = context.background_executor.run({
             let (context, state) = (context.clone(), state.clone());
             move || {
                 let scope = match &before {
@@ -70,7 +71,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
                     Some(_) if due => PassScope::All,
                     Some(last) => PassScope::from_changes(last, &state, full_pass.is_allowed(now)),
                 };
-                let date_ms = context.clock.date_ms();
+                let date_ms = context.clock.wall_clock_ms();
                 let leads_since_ms = clock.at_ms(leads_since);
                 let now = PlanTime {
                     ms: clock.now_ms(),
@@ -83,7 +84,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
             }
         });
         let (scope, plan) = pass.await?;
-        if let PassScope::Services { needs_full: true, .. } = scope {
+        if let PassScope::Services { needs_full_pass: true, .. } = scope {
             let at = full_pass.next_allowed();
             wake_at = Some(wake_at.map_or(at, |old| old.min(at)));
         }
@@ -95,7 +96,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         plans.observe(took);
         log_notes(&plan);
         if matches!(scope, PassScope::All) {
-            full_pass = LastFullPass::ended(now);
+            full_pass = LastFullPass::ending_now(now);
             full_pass_at = now + FULL_PASS_INTERVAL;
             wake_at = None;
         }
@@ -122,8 +123,8 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
 /// Shifts drain deadlines by a step of the clock, before they can be mistaken for expired.
 async fn shift_deadlines(context: &ManagerContext, before: ClockReading, clock: ClockReading) {
     let now = Instant::now();
-    let set = ClockAdjustment { from_ms: before.at_ms(now), to_ms: clock.at_ms(now) };
-    for command in cluster_planner::shift_drain_deadlines(&context.raft.view().state, set) {
+    let adjustment = ClockAdjustment { from_ms: before.at_ms(now), to_ms: clock.at_ms(now) };
+    for command in cluster_planner::shift_drain_deadlines(&context.raft.view().state, adjustment) {
         if let Err(failure) = context.propose(command).await {
             tracing::warn!(reason = %failure, "failed to shift a drain deadline after a clock step");
         }
@@ -192,7 +193,7 @@ impl StormLog {
 struct LastFullPass(Option<(Instant, Duration)>);
 
 impl LastFullPass {
-    fn ended(started: Instant) -> Self {
+    fn ending_now(started: Instant) -> Self {
         Self(Some((Instant::now(), started.elapsed())))
     }
 
@@ -212,7 +213,7 @@ enum PassScope {
     Services {
         services: BTreeSet<ServiceId>,
         /// A node changed, so a full pass must follow soon.
-        needs_full: bool,
+        needs_full_pass: bool,
     },
 }
 
@@ -231,7 +232,7 @@ impl PassScope {
             let global = |service: &&Service| service.spec.mode.is_global() && !service.removed;
             services.extend(state.services().filter(global).map(|service| service.id));
         }
-        PassScope::Services { services, needs_full: nodes_changed }
+        PassScope::Services { services, needs_full_pass: nodes_changed }
     }
 
     fn plan(&self, state: &State, now: PlanTime) -> Option<ReconcilePlan> {
@@ -239,7 +240,7 @@ impl PassScope {
         let scope = match self {
             PassScope::All => PlanScope::All,
             // After a node change, pending tasks are planned even if no service is affected.
-            PassScope::Services { services, needs_full: false } if services.is_empty() => {
+            PassScope::Services { services, needs_full_pass: false } if services.is_empty() => {
                 return None;
             }
             PassScope::Services { services, .. } => PlanScope::Services(services),
@@ -281,7 +282,7 @@ async fn propose(context: &ManagerContext, mut changes: Vec<PlanStep>) -> PassRe
     }
 }
 
-/// A deliberate bug for the simulation: the next full pass starts before this plan is applied.
+/// A mutant (a deliberate bug that the simulation must detect): the next full pass starts before this plan is applied.
 async fn propose_unawaited(context: &ManagerContext, changes: Vec<PlanStep>) -> PassResult {
     let context = context.clone();
     tokio::spawn(async move { propose(&context, changes).await });

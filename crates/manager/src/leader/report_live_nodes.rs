@@ -34,16 +34,16 @@ pub async fn run(context: ManagerContext, leader_address: String) -> anyhow::Res
 
 /// Sends and receives concurrently, so that neither side waits for the other to read.
 async fn report(context: &ManagerContext, leader_address: &str) -> anyhow::Result<()> {
-    let mut client = context.peers.shared(leader_address)?;
+    let mut client = context.peers.shared_client(leader_address)?;
     let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let receive = async {
         let mut replies = client.hear(ReceiverStream::new(receiver)).await?.into_inner();
         let mut time = LeaderClockSync::new(context.clock.clone());
         while let Some(reply) = replies.next().await {
-            context.dispatch.contact.confirm();
+            context.dispatch.leader_contact.record_contact();
             let reply = reply?;
             time.observe(reply.now_ms);
-            context.dispatch.endpoints.raise_withdrawn(reply.withdrawn_version);
+            context.dispatch.endpoints.raise_acked_by_all(reply.withdrawn_version);
         }
         anyhow::bail!("the stream ended")
     };
@@ -60,15 +60,16 @@ async fn send_reports(
     let mut acknowledged = context.dispatch.live_nodes.watch_acknowledged();
     let mut ticker = tokio::time::interval(REPORT_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut all = true;
+    let mut is_full_report = true;
     loop {
-        let live_nodes = context.dispatch.live_nodes.take_report(std::mem::take(&mut all));
+        let live_nodes =
+            context.dispatch.live_nodes.take_report(std::mem::take(&mut is_full_report));
         // Sent even when empty: the reply proves that there is a leader.
         let mut rest = live_nodes.as_slice();
         loop {
             let (nodes, more) = rest.split_at(rest.len().min(MAX_NODES_PER_MESSAGE));
             let manager = Some(context.local_health());
-            let requests = context.dispatch.loads.local_totals().into_iter();
+            let requests = context.dispatch.request_loads.local_totals().into_iter();
             let requests = requests.map(|(id, count)| (id.to_string(), count)).collect();
             sender.send(HeardNodes { nodes: nodes.to_vec(), requests, manager }).await?;
             if more.is_empty() {

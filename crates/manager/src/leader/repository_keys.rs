@@ -27,13 +27,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay after the first failure. It doubles with each further one.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_DOUBLINGS: u32 = 5;
-/// This many failures take five minutes, unless backups are more frequent.
+/// Number of consecutive failures that raises a warning. They take five minutes, or less if new backups trigger earlier
+/// attempts.
 const FAILURES_BEFORE_WARNING: u32 = 6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum PasswordAction {
     AddWorkerPassword,
-    AddKey,
+    AddBackupKey,
     /// Adds the state's password and proposes the change.
     SeparatePasswords,
 }
@@ -55,7 +56,7 @@ struct StepProgress {
     failures: u32,
     error: String,
     /// The last attempt found no repository, although a worker has stored a backup in it.
-    is_missing: bool,
+    is_repository_missing: bool,
     /// Time of the next attempt, or `None` when the step is done.
     retry_at: Option<Instant>,
 }
@@ -91,7 +92,7 @@ impl StepProgress {
         let delay = RETRY_DELAY * (1u32 << self.failures.min(MAX_DOUBLINGS));
         self.retry_at = (!matches!(outcome, Ok(true))).then(|| Instant::now() + delay);
         let error = outcome.as_ref().err().and_then(|error| error.downcast_ref());
-        self.is_missing = matches!(error, Some(ResticError::Missing { .. }));
+        self.is_repository_missing = matches!(error, Some(ResticError::Missing { .. }));
         match outcome {
             Ok(_) => self.failures = 0,
             Err(error) => {
@@ -132,7 +133,7 @@ fn desired_steps(state: &State) -> BTreeMap<PasswordStep, DesiredStep> {
             }
             if let Some(last) = backups.last.as_ref().filter(|_| is_separate) {
                 steps.insert(
-                    (PasswordAction::AddKey, address),
+                    (PasswordAction::AddBackupKey, address),
                     DesiredStep { version: last.id.clone(), has_backups },
                 );
             }
@@ -161,15 +162,18 @@ async fn run_step(
         if settings.backup_to.is_empty() || !address.starts_with(&target) {
             return Ok(false);
         }
-        (backup_passwords::repository(&state, address)?, backup_passwords::key(settings).to_owned())
+        (
+            backup_passwords::repository(&state, address)?,
+            backup_passwords::backup_key(settings).to_owned(),
+        )
     };
     let (repository, password) = match action {
         PasswordAction::AddWorkerPassword => (repository, for_volumes(&key)),
-        PasswordAction::AddKey => (repository.with_password(&for_volumes(&key)), key),
+        PasswordAction::AddBackupKey => (repository.with_password(&for_volumes(&key)), key),
         PasswordAction::SeparatePasswords => (repository, for_state(&key)),
     };
     match Box::pin(repository.add_password(&password)).await {
-        Err(error @ ResticError::Denied { .. }) if repository.target().path().is_some() => {
+        Err(error @ ResticError::Denied { .. }) if repository.target().local_path().is_some() => {
             anyhow::bail!(
                 "{error}; give the backup target to the managers with `chown -R cluster-manager`"
             )
@@ -192,26 +196,29 @@ async fn run_step(
 
 /// Returns a warning about the first repository that a worker has written to a path where the leader cannot find it.
 fn not_shared_warning(steps: &BTreeMap<PasswordStep, StepProgress>) -> Option<String> {
-    let ((_, address), _) = steps.iter().find(|(step, progress)| is_not_shared(step, progress))?;
+    let ((_, address), _) =
+        steps.iter().find(|(step, progress)| is_target_unshared(step, progress))?;
     Some(format!(
         "a worker stored a backup in {address}, but the leader does not find it there, so it may be on that worker's \
          own disk; mount the same storage on all machines, and move the backups to it"
     ))
 }
 
-fn is_not_shared((action, address): &PasswordStep, progress: &StepProgress) -> bool {
-    progress.is_missing && *action == PasswordAction::AddKey && address.starts_with('/')
+fn is_target_unshared((action, address): &PasswordStep, progress: &StepProgress) -> bool {
+    progress.is_repository_missing
+        && *action == PasswordAction::AddBackupKey
+        && address.starts_with('/')
 }
 
 /// Returns a warning about the first step that keeps failing.
 fn failure_warning(steps: &BTreeMap<PasswordStep, StepProgress>) -> Option<String> {
     let ((action, address), progress) = steps.iter().find(|(step, progress)| {
-        progress.failures >= FAILURES_BEFORE_WARNING && !is_not_shared(step, progress)
+        progress.failures >= FAILURES_BEFORE_WARNING && !is_target_unshared(step, progress)
     })?;
     let is_migrating = steps.keys().any(|(action, _)| *action == PasswordAction::SeparatePasswords);
     let consequence = match action {
         _ if is_migrating => "workers still receive the backup key",
-        PasswordAction::AddKey => "plain restic may not accept the backup key",
+        PasswordAction::AddBackupKey => "plain restic may not accept the backup key",
         PasswordAction::AddWorkerPassword | PasswordAction::SeparatePasswords => {
             "workers may be unable to open a backup repository"
         }

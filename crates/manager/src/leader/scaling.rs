@@ -23,7 +23,8 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         }
         tokio::time::sleep(EVALUATION_INTERVAL).await;
         let uptime_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let (requests, at_ms) = (context.dispatch.loads.cluster_totals(), context.clock.now_ms());
+        let (requests, at_ms) =
+            (context.dispatch.request_loads.cluster_totals(), context.clock.now_ms());
         let changes = scaler.plan(&context.raft.view().state, &requests, uptime_ms, at_ms);
         let proposals =
             changes.into_iter().map(|change| context.propose(Command::ChangeIngress(change)));

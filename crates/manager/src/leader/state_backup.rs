@@ -45,7 +45,7 @@ pub struct StateBackups {
     /// The running backup, if any. Its result shows whether it succeeded.
     running: JoinSet<bool>,
     /// The [`StateFingerprint::access`] with which the running backup was started.
-    access: u64,
+    access_hash: u64,
 }
 
 impl StateBackups {
@@ -62,14 +62,14 @@ impl StateBackups {
         if let Some(result) = self.running.try_join_next() {
             self.schedule.record_result(result.unwrap_or(false), now_ms);
         }
-        if fingerprint.access != self.access {
+        if fingerprint.target_access != self.access_hash {
             self.running.abort_all();
         }
         if self.running.is_empty()
             && !settings.backup_to.is_empty()
             && self.schedule.start_if_due(fingerprint, now_ms)
         {
-            self.access = fingerprint.access;
+            self.access_hash = fingerprint.target_access;
             self.running.spawn(store_and_record(context.clone(), view.clone(), now_ms));
         }
     }
@@ -98,7 +98,11 @@ fn compute_fingerprint(state: &State) -> StateFingerprint {
         (service.id, service.revision, service.removed).hash(&mut specs);
     }
     state.files().for_each(|(_, _, file)| (file.id, file.newest_version()).hash(&mut specs));
-    StateFingerprint { access: access.finish(), backups: backups.finish(), specs: specs.finish() }
+    StateFingerprint {
+        target_access: access.finish(),
+        backups: backups.finish(),
+        specs: specs.finish(),
+    }
 }
 
 async fn store_and_record(context: ManagerContext, view: StateView, at_ms: u64) -> bool {
@@ -118,32 +122,37 @@ async fn store(context: &ManagerContext, view: StateView) -> anyhow::Result<()> 
     let settings = view.state.data_settings();
     let credentials = backup_credentials(&view.state, settings).unwrap_or_default();
     let target = RepositoryTarget::new(&state_repository(&settings.backup_to), credentials)?;
-    let directory = target.path().and_then(Path::parent).map(Path::to_owned);
-    let local = context.background.run(move || local_disk::warning(&directory?)).await?;
+    let directory = target.local_path().and_then(Path::parent).map(Path::to_owned);
+    let local = context
+        .background_executor
+        .run(move || local_disk::system_disk_warning(&directory?))
+        .await?;
     context.health.set_warning(WarningKind::BackupTargetLocal, local);
     let checked = target.clone();
-    if let Some(directory) = context.background.run(move || checked.check_persistent()).await?? {
+    if let Some(directory) =
+        context.background_executor.run(move || checked.check_persistent()).await??
+    {
         sandbox::refuse_private_tmp(&directory.to_string_lossy())?;
     }
-    if let Some(path) = target.path() {
+    if let Some(path) = target.local_path() {
         let must_exist = match settings.state_backup_at_ms {
-            0 => path.parent().filter(|_| view.state.target_has_backups()),
+            0 => path.parent().filter(|_| view.state.backup_target_has_backups()),
             _ => Some(path),
         };
         let (path, must_exist) = (path.to_owned(), must_exist.map(Path::to_owned));
         let check = move || check_mounted(&path, must_exist.as_deref(), "the leader");
-        context.background.run(check).await??;
+        context.background_executor.run(check).await??;
     }
     let key = settings.backup_key.clone().context("the cluster has no key for backups")?;
-    let is_separate = settings.separate_passwords;
+    let separate_passwords = settings.separate_passwords;
     let cluster = view.state.cluster().context("there is no cluster")?.id.to_string();
-    let host = backup_hosts::host(&cluster, &settings.recoveries_ms);
+    let host = backup_hosts::host_name(&cluster, &settings.recoveries_ms);
     let (repository, snapshots) =
-        Box::pin(open_repository(target, key.expose(), is_separate)).await?;
+        Box::pin(open_repository(target, key.expose(), separate_passwords)).await?;
     let second_writer = second_writer_warning(settings, &host, &snapshots, unix_time_ms());
     context.health.set_warning(WarningKind::BackupSecondWriter, second_writer);
     // Serialize in memory, because a file on the manager's disk would be unencrypted.
-    let saved = context.background.run(move || {
+    let saved = context.background_executor.run(move || {
         let position = (view.term, view.applied_index);
         let header = ArchiveHeader::from_state(
             &view.state,
@@ -158,7 +167,7 @@ async fn store(context: &ManagerContext, view: StateView) -> anyhow::Result<()> 
     let saved = saved.await??;
     let stored = Box::pin(storage::store(&repository, &host, &saved, &snapshots)).await;
     stored.map_err(|error| with_advice(&repository, error))?;
-    if is_separate {
+    if separate_passwords {
         let removed = Box::pin(repository.remove_password(key.expose())).await;
         let warning = removed.err().map(|error| {
             format!(
@@ -196,11 +205,11 @@ fn second_writer_warning(
 async fn open_repository(
     target: RepositoryTarget,
     key: &str,
-    is_separate: bool,
+    separate_passwords: bool,
 ) -> anyhow::Result<(ResticRepository, Vec<ResticSnapshot>)> {
     let shared = ResticRepository::new(target, key).with_low_priority();
-    if !is_separate {
-        match shared.open().await {
+    if !separate_passwords {
+        match shared.open_or_init().await {
             Ok(snapshots) => return Ok((shared, snapshots)),
             // The cluster was recovered from a state that predates the separate passwords.
             Err(ResticError::WrongPassword { .. }) => {}
@@ -208,12 +217,13 @@ async fn open_repository(
         }
     }
     let repository = shared.with_password(&for_state(key));
-    let snapshots = repository.open().await.map_err(|error| with_advice(&repository, error))?;
+    let snapshots =
+        repository.open_or_init().await.map_err(|error| with_advice(&repository, error))?;
     Ok((repository, snapshots))
 }
 
 fn with_advice(repository: &ResticRepository, error: ResticError) -> anyhow::Error {
-    match (&error, repository.target().path()) {
+    match (&error, repository.target().local_path()) {
         (ResticError::Denied { .. }, Some(path)) => {
             // The repository is a subdirectory of the path that the user configured.
             anyhow::anyhow!(

@@ -1,4 +1,5 @@
-//! Raises the cluster's version once every manager runs this release. From then on they write only its format.
+//! Raises the cluster's version once every manager runs this release. From then on the managers write only this
+//! release's data format.
 
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     while context.raft.with_view(|view| view.state.version()) < ClusterVersion::CURRENT {
-        // The version is raised without a user's request, so this must not lock out an older manager that is
-        // unreachable.
+        // Every manager must report the version, including an unreachable one. No user requested this change, so it
+        // must not lock out a manager that still runs an older release.
         if context.raft.all_report_version(ClusterVersion::CURRENT) {
             match context.propose(Command::RaiseVersion).await {
                 Ok(_) => {

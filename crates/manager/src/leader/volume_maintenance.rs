@@ -44,7 +44,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
 /// the leader changes at this moment.
 async fn record_cancelled_takeovers(context: &ManagerContext, previous: &State, current: &State) {
     let at_ms = context.clock.now_ms();
-    let events = cluster_planner::data::called_off_takeovers(previous, current, at_ms);
+    let events = cluster_planner::data::cancelled_takeover_events(previous, current, at_ms);
     if events.is_empty() || current.events().is_none() {
         return;
     }
@@ -55,7 +55,7 @@ async fn record_cancelled_takeovers(context: &ManagerContext, previous: &State, 
 
 async fn reconcile_data_protection(context: &ManagerContext, state: &State, leads_since: Instant) {
     let clock = context.clock.reading();
-    let (date_ms, leads_since_ms) = (context.clock.date_ms(), clock.at_ms(leads_since));
+    let (date_ms, leads_since_ms) = (context.clock.wall_clock_ms(), clock.at_ms(leads_since));
     let now = PlanTime {
         ms: clock.now_ms(),
         wall_ms: date_ms,
@@ -64,7 +64,7 @@ async fn reconcile_data_protection(context: &ManagerContext, state: &State, lead
     };
     for change in cluster_planner::data::plan(state, now, &mut random_id) {
         tracing::debug!(?change, "proposing a volume data change");
-        if let Err(failure) = Box::pin(context.change_data(change)).await {
+        if let Err(failure) = Box::pin(context.propose_data_change(change)).await {
             tracing::debug!(reason = %failure, "a volume data change was not applied");
         }
     }

@@ -100,8 +100,8 @@ pub fn create_credentials(data_dir: &Path, record: &BootstrapRecord) -> anyhow::
     let key = SecretPem::new(cluster.ca_key.expose());
     let ca = ClusterCa::from_pem(&cluster.ca_certificate, &key)
         .context("cannot read the cluster's CA")?;
-    let manager = issue(&ca, cluster, Role::Manager, &record.node_id.to_string())?;
-    let admin = issue(&ca, cluster, Role::Admin, &NodeId(random_id()).to_string())?;
+    let manager = issue_identity(&ca, cluster, Role::Manager, &record.node_id.to_string())?;
+    let admin = issue_identity(&ca, cluster, Role::Admin, &NodeId(random_id()).to_string())?;
     let managers = cluster.managers.values().map(|manager| manager.address.clone()).collect();
     let path: PathBuf = data_dir.join(ADMIN_CONTEXT_FILE);
     ContextFile::new(&cluster.name, managers, &admin)
@@ -111,7 +111,12 @@ pub fn create_credentials(data_dir: &Path, record: &BootstrapRecord) -> anyhow::
     Ok(manager)
 }
 
-fn issue(ca: &ClusterCa, cluster: &Cluster, role: Role, node_id: &str) -> anyhow::Result<Identity> {
+fn issue_identity(
+    ca: &ClusterCa,
+    cluster: &Cluster,
+    role: Role,
+    node_id: &str,
+) -> anyhow::Result<Identity> {
     let key = KeyAndCsr::generate()?;
     let subject = Subject { role, node_id: node_id.to_owned(), cluster_id: cluster.id.to_string() };
     let chain = ca.sign(key.csr_pem.as_bytes(), &subject, now_unix(), DEFAULT_VALIDITY)?;
@@ -119,7 +124,7 @@ fn issue(ca: &ClusterCa, cluster: &Cluster, role: Role, node_id: &str) -> anyhow
 }
 
 /// Removes the bootstrap file, which holds the CA's key, after the first entry is committed.
-pub fn finish(data_dir: &Path) -> anyhow::Result<()> {
+pub fn remove_pending(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join(PENDING_FILE);
     match std::fs::remove_file(&path) {
         Ok(()) => Ok(()),

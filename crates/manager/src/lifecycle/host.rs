@@ -39,13 +39,13 @@ impl Default for HostEnvironment {
 }
 
 impl HostEnvironment {
-    pub(crate) fn background(&self) -> BackgroundExecutor {
+    pub(crate) fn background_executor(&self) -> BackgroundExecutor {
         self.user_runtime.clone().map(BackgroundExecutor::new).unwrap_or_default()
     }
 
-    pub(crate) fn apply_to_config(&self, mut config: RaftConfig) -> RaftConfig {
+    pub(crate) fn apply_to_raft_config(&self, mut config: RaftConfig) -> RaftConfig {
         config.disk = self.disk.clone();
-        config.background = self.background();
+        config.background = self.background_executor();
         if let Some(config_hook) = &self.config_hook {
             config_hook(&mut config);
         }

@@ -39,7 +39,7 @@ pub async fn load_or_obtain(
     host: &HostEnvironment,
     keys: &KeyStore,
 ) -> anyhow::Result<(Identity, Option<BootstrapRecord>)> {
-    let has_state = || RaftNode::has_state(&*host.disk, &raft_dir(&cli.data_dir));
+    let has_state = || RaftNode::dir_has_log(&*host.disk, &raft_dir(&cli.data_dir));
     // A member that lost its log must not vote again as if it had never voted.
     let had_log = markers::LOG_CREATED
         .is_set(&cli.data_dir)
@@ -100,8 +100,8 @@ pub fn needs_rejoin(identity: &TlsIdentity, raft: &RaftNode) -> bool {
 
 /// Joins again under a new id. This is safe to interrupt at any point, because the certificate is replaced last.
 ///
-/// Returns `None` and changes nothing if no manager issues a new certificate now. The clock may be wrong only
-/// temporarily.
+/// Returns `None` and changes nothing if no manager issues a new certificate now. The old certificate is then kept,
+/// because the clock may be wrong only temporarily.
 pub async fn rejoin(
     cli: &ManagerArgs,
     name: &str,

@@ -100,7 +100,7 @@ pub async fn request_membership(
     identity: &TlsIdentity,
     request: &JoinGroupRequest,
 ) -> anyhow::Result<()> {
-    let client = TlsClient::manager(identity);
+    let client = TlsClient::for_any_manager(identity);
     let mut last_error = String::new();
     let is_valid = || identity.leaf().is_valid_at(now_unix());
     let was_valid = is_valid();
@@ -108,7 +108,8 @@ pub async fn request_membership(
         if attempt > 0 {
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        // No attempt can succeed any more, but the next start gets another certificate.
+        // The clock was changed and the certificate is no longer valid, so no attempt can succeed. The next start
+        // requests a new certificate.
         if was_valid && !is_valid() {
             bail!(
                 "the date was set while this manager joined, and its certificate is of the old one; start it again"

@@ -15,37 +15,37 @@ const FILE_MODE: u32 = 0o600;
 /// votes, so it must never participate again under the same id. This marker distinguishes the two cases: it is written
 /// once the log exists, and before any request is served.
 pub const LOG_CREATED: MarkerFile =
-    MarkerFile { file: "begun", text: "the log of this manager was begun\n" };
+    MarkerFile { file_name: "begun", content: "the log of this manager was begun\n" };
 
 /// Records that this manager became a member of the cluster.
 ///
 /// `init` and `join` wait for this marker: a certificate alone is not membership, and the token is needed until then.
 pub const MEMBER: MarkerFile =
-    MarkerFile { file: "enrolled", text: "this manager became a member of its cluster\n" };
+    MarkerFile { file_name: "enrolled", content: "this manager became a member of its cluster\n" };
 
 pub struct MarkerFile {
-    file: &'static str,
+    file_name: &'static str,
     /// The file's content, which explains it to a person who opens it.
-    text: &'static str,
+    content: &'static str,
 }
 
 impl MarkerFile {
     pub fn is_set(&self, data_dir: &Path) -> io::Result<bool> {
-        data_dir.join(self.file).try_exists()
+        data_dir.join(self.file_name).try_exists()
     }
 
     /// Creates the marker if it does not exist. It is durable when this returns.
     pub fn set(&self, data_dir: &Path) -> Result<(), fs_util::FsError> {
-        let path = data_dir.join(self.file);
+        let path = data_dir.join(self.file_name);
         if path.exists() {
             return Ok(());
         }
-        fs_util::write_atomic(&path, self.text.as_bytes(), FILE_MODE)
+        fs_util::write_atomic(&path, self.content.as_bytes(), FILE_MODE)
     }
 
     /// Removes the marker if it exists.
     pub fn clear(&self, data_dir: &Path) -> io::Result<()> {
-        match fs::remove_file(data_dir.join(self.file)) {
+        match fs::remove_file(data_dir.join(self.file_name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => File::open(data_dir)?.sync_all(),
         }

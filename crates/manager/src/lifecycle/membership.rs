@@ -12,8 +12,8 @@ use crate::cli::ManagerArgs;
 use crate::context::ManagerContext;
 use crate::credentials::ADMIN_CONTEXT_FILE;
 
-/// Makes this manager a member of its group, if it is not one yet. Returns false if only the leader can know whether it
-/// is a member.
+/// Makes this manager a member of its group, if it is not one yet. Returns whether the membership is confirmed. It is
+/// unconfirmed if the local state does not list this manager and there is no `--join` address to ask.
 pub async fn ensure_member(
     cli: &ManagerArgs,
     name: &str,
@@ -34,7 +34,7 @@ pub async fn ensure_member(
         if let Err(failure) = context.propose(Command::ChangeMonitoring { change, at_ms }).await {
             tracing::debug!(reason = %failure, "failed to start the event history; the leader will retry");
         }
-        bootstrap::finish(&cli.data_dir)?;
+        bootstrap::remove_pending(&cli.data_dir)?;
         return Ok(true);
     }
     if is_member(context) {
@@ -46,8 +46,13 @@ pub async fn ensure_member(
         return Ok(false);
     }
     let (node_id, advertise) = (context.node_id.to_string(), cli.advertised().to_string());
-    let request =
-        JoinGroupRequest { node_id, name: name.to_owned(), address: advertise, spare: cli.spare, version: cluster_model::ClusterVersion::CURRENT.into() };
+    let request = JoinGroupRequest {
+        node_id,
+        name: name.to_owned(),
+        address: advertise,
+        spare: cli.spare,
+        version: cluster_model::ClusterVersion::CURRENT.into(),
+    };
     // Try the configured managers and any that are discovered meanwhile, because the configured managers may be gone by
     // then.
     let addresses = || {

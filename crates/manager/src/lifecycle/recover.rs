@@ -62,7 +62,8 @@ fn recover(cli: &RecoverArgs, print: &mut dyn FnMut(&str)) -> anyhow::Result<()>
         ));
         return Ok(());
     }
-    let source = if cli.from_data { source::from_data(cli)? } else { source::from_snapshot(cli)? };
+    let source =
+        if cli.from_data { source::from_data_dir(cli)? } else { source::from_snapshot(cli)? };
     let state = source.recovered_state(cli)?;
     print(&report::preview(cli, &source));
     print(&report::backup_summary(&source, &state));
@@ -82,7 +83,7 @@ fn recover(cli: &RecoverArgs, print: &mut dyn FnMut(&str)) -> anyhow::Result<()>
 
 /// Completes a recovery at the first start: once this manager leads its single-member group, it records itself as the
 /// only manager in the state. This is idempotent.
-pub async fn complete(
+pub async fn commit_recovery(
     context: &ManagerContext,
     data_dir: &Path,
     recovery: staging::PendingRecovery,

@@ -62,7 +62,7 @@ pub struct HostSetupArgs {
     pub data_dir: PathBuf,
 
     #[command(flatten)]
-    pub enlisting: EnrollArgs,
+    pub enroll: EnrollArgs,
 
     /// File for the unit's settings
     #[arg(long, value_name = "FILE", default_value = "/etc/cluster/manager.env", hide = true)]
@@ -184,7 +184,7 @@ impl HostSetupArgs {
         if self.setup_state() == EnrollState::Member {
             return Ok(());
         }
-        Ok(self.enlisting.run_preflight(run_manager_checks(&options))?)
+        Ok(self.enroll.run_preflight(run_manager_checks(&options))?)
     }
 
     fn preflight_options(
@@ -217,12 +217,12 @@ impl HostSetupArgs {
             env_file: &self.env_file,
             defaults: &self.defaults_file,
             data_dir: &self.data_dir,
-            explicit: self.explicit_settings(&persistent),
-            persistent,
-            one_time,
-            transient_names: TRANSIENT_ENV_VARS,
+            explicit_settings: self.explicit_settings(&persistent),
+            persistent_settings: persistent,
+            one_time_settings: one_time,
+            other_one_time_names: TRANSIENT_ENV_VARS,
             read_state: &|| self.setup_state(),
-            ready_timeout: self.enlisting.wait,
+            ready_timeout: self.enroll.wait,
         };
         Ok(enroll(&plan, &SystemdClient::default(), &mut print_stderr)?)
     }

@@ -75,7 +75,7 @@ async fn wait_for_key(dir: &Path) -> anyhow::Result<KeyStore> {
          this machine and give it the key that `clusterctl cluster unlock-key` prints on another one"
     );
     // Report readiness now, so that systemd does not wait for an operator.
-    systemd::ready("locked: waiting for the unlock key, see `cluster-manager unlock`");
+    systemd::notify_ready("locked: waiting for the unlock key, see `cluster-manager unlock`");
     let store = loop {
         let (stream, _) = listener.accept().await.context("cannot accept an unlock key")?;
         match tokio::time::timeout(UNLOCK_TIMEOUT, handle_client(stream, dir)).await {
@@ -88,7 +88,7 @@ async fn wait_for_key(dir: &Path) -> anyhow::Result<KeyStore> {
     // If the removal fails, the next start removes the stale socket.
     let _ = std::fs::remove_file(&path);
     tracing::info!("unlocked");
-    systemd::status("unlocked: starting");
+    systemd::notify_status("unlocked: starting");
     Ok(store)
 }
 

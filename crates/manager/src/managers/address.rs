@@ -98,7 +98,8 @@ fn name_if_address_changed<'a>(
     address: &str,
 ) -> Option<&'a str> {
     let recorded = state.cluster()?.managers.get(&own_id)?;
-    // A manager that was restarted without --advertise may listen on loopback, behind a proxy on this host.
+    // Never replace a routable address with a loopback one. A manager that was restarted without --advertise may listen
+    // on loopback, while other hosts still reach it through a proxy at the recorded address.
     if is_loopback(address) && !is_loopback(&recorded.address) {
         return None;
     }
@@ -128,7 +129,13 @@ async fn report_address(
     if context.raft.leadership().borrow().this_node_leads_and_caught_up {
         return admit(context, AdmissionRequest { id, name, address, spare: true, version }).await;
     }
-    let request = JoinGroupRequest { node_id: id.to_string(), name, address, spare: true, version: version.into() };
+    let request = JoinGroupRequest {
+        node_id: id.to_string(),
+        name,
+        address,
+        spare: true,
+        version: version.into(),
+    };
     let mut last_error = ApiError::new(Code::NoLeader, "nobody leads yet");
     for peer_address in peers {
         let Err(ApiError { code, message, .. }) =
@@ -152,7 +159,7 @@ async fn send_join_request(
 ) -> Result<(), ApiError> {
     let no_leader = |reason: &str| ApiError::new(Code::NoLeader, reason);
     let mut peer =
-        context.peers.shared(peer_address).map_err(|failure| no_leader(&failure.message))?;
+        context.peers.shared_client(peer_address).map_err(|failure| no_leader(&failure.message))?;
     match tokio::time::timeout(REQUEST_TIMEOUT, peer.join_group(request)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(status)) => {
@@ -179,7 +186,7 @@ mod tests {
         apply(&mut state, 1, &Command::Bootstrap(Box::new(cluster)));
         let check = |own_id: NodeId, member: &str, address: &str| {
             let member =
-                RaftMember { id: own_id, address: member.into(), voter: true, matched: None };
+                RaftMember { id: own_id, address: member.into(), voter: true, matched_index: None };
             name_if_address_changed(&state, &[member], own_id, address).map(str::to_owned)
         };
         assert_eq!(check(own_id, old, old), None);

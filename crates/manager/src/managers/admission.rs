@@ -66,8 +66,8 @@ pub async fn admit(context: &ManagerContext, request: AdmissionRequest) -> Resul
     if let Some(from) = &from {
         verify_address(context, id, from, &address).await?;
     }
-    let to_failure = |error| ApiError::new(Code::NoLeader, error_chain(&error));
-    context.raft.add_manager(id, &address, spare).await.map_err(to_failure)?;
+    let to_api_error = |error| ApiError::new(Code::NoLeader, error_chain(&error));
+    context.raft.add_manager(id, &address, spare).await.map_err(to_api_error)?;
     match &from {
         Some(from) => tracing::info!(node_id = %id, name, from, address, "manager moved"),
         None => tracing::info!(node_id = %id, name, address, spare, "manager joined"),
@@ -110,9 +110,10 @@ async fn verify_address(
     from: &str,
     address: &str,
 ) -> Result<(), ApiError> {
-    let client = TlsClient::manager_node(&context.identity, &id.to_string());
+    let client = TlsClient::for_manager(&context.identity, &id.to_string());
     let Err(error) = client.dial(address, PROBE_TIMEOUT).await else { return Ok(()) };
-    // On some networks a host cannot reach itself, so this manager cannot verify its own addresses.
+    // On some networks a host cannot reach itself. If this manager cannot reach its own old address either, the probe
+    // proves nothing, so the new address is accepted.
     if id == context.node_id && client.dial(from, PROBE_TIMEOUT).await.is_err() {
         return Ok(());
     }

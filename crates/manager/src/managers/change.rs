@@ -41,7 +41,7 @@ pub async fn submit(
                 }
             }
             Some((_, address)) => {
-                let mut client = context.peers.shared(&address)?;
+                let mut client = context.peers.shared_client(&address)?;
                 match tokio::time::timeout_at(deadline, client.steer_manager(request.clone())).await
                 {
                     Ok(Ok(response)) => return Ok(response.into_inner()),
@@ -86,9 +86,9 @@ pub async fn execute_as_leader(
     if !context.raft.leadership().borrow().this_node_leads_and_caught_up {
         return Err(no_leader("this manager does not lead"));
     }
-    let to_failure = |error: MembersError| ApiError::new(Code::NoLeader, error_chain(&error));
+    let to_api_error = |error: MembersError| ApiError::new(Code::NoLeader, error_chain(&error));
     // Complete any unfinished membership change first, so that the checks below see the effective set of voters.
-    context.raft.finish_change().await.map_err(to_failure)?;
+    context.raft.finish_joint_change().await.map_err(to_api_error)?;
     let view = context.read(false).await?;
     let (id, name) = find_manager(context, &view.state, &request.manager)?;
     let change = parse_change(&request.change, id)?;
@@ -97,9 +97,9 @@ pub async fn execute_as_leader(
     rules::check_change(&peers, change)
         .map_err(|reason| ApiError::new(Code::QuorumAtRisk, reason))?;
     let peer = peers.iter().find(|peer| peer.id == id);
-    let is_voter = peer.is_some_and(|peer| peer.voter);
+    let is_voter = peer.is_some_and(|peer| peer.is_voter);
     if let (VoterChange::Remove(_), Some(peer)) = (change, peer)
-        && peer.voter
+        && peer.is_voter
         && peer.is_reachable()
         && !request.force
     {
@@ -121,16 +121,16 @@ pub async fn execute_as_leader(
     let summary = match change {
         VoterChange::Promote(_) if is_voter => format!("{name} votes already"),
         VoterChange::Promote(_) => {
-            context.raft.promote_learner(id).await.map_err(to_failure)?;
+            context.raft.promote_learner(id).await.map_err(to_api_error)?;
             format!("{name} votes now")
         }
         VoterChange::Demote(_) if !is_voter => format!("{name} is a spare already"),
         VoterChange::Demote(_) => {
-            context.raft.demote_voter(id).await.map_err(to_failure)?;
+            context.raft.demote_voter(id).await.map_err(to_api_error)?;
             format!("{name} is a spare now: it holds the log and does not vote")
         }
         VoterChange::Remove(_) => {
-            context.raft.remove_manager(id).await.map_err(to_failure)?;
+            context.raft.remove_manager(id).await.map_err(to_api_error)?;
             context.propose(Command::RemoveManager { id }).await?;
             format!("{name} is removed; if it runs, it ends by itself")
         }
@@ -156,7 +156,7 @@ fn find_manager(
 /// Describes the number of voters and how many of them may fail.
 fn fault_tolerance_summary(context: &ManagerContext) -> String {
     let peers = member_status::peer_statuses(context).unwrap_or_default();
-    let voters = peers.iter().filter(|peer| peer.voter).count();
+    let voters = peers.iter().filter(|peer| peer.is_voter).count();
     let voters_text = if voters == 1 { "1 voter".to_owned() } else { format!("{voters} voters") };
     match rules::failure_tolerance(&peers) {
         0 => format!("{voters_text}; none may fail"),

@@ -1,4 +1,5 @@
-//! Measures the file system of this manager's data directory. A manager stops when it cannot write its log.
+//! Measures the free space for this manager's data directory, so that users are warned before the disk is full. A
+//! manager stops when it cannot write its log.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Leadership transfer. A leader transfers leadership before it stops, so that no write has to wait for an election. It
-//! also does so when it can no longer reach a manager that the next leader will reach.
+//! also does so after another manager's address has changed, because only a new leader uses the new address.
 
 use crate::context::ManagerContext;
 

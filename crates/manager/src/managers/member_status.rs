@@ -1,4 +1,5 @@
-//! Lists the managers and their status.
+//! Lists the managers and their status. In `pb::ManagerStatus`, `answering` marks the manager that built the list,
+//! `heard` means reachable, and `silent_ms` is the time for which a manager has been unreachable.
 //!
 //! The leader has the most accurate status, so other managers query it. If there is no leader, or the caller accepts a
 //! stale result, a manager probes the ports of its peers instead.
@@ -36,7 +37,7 @@ pub async fn list_from_leader(context: &ManagerContext) -> Option<pb::ListManage
     if id == context.node_id {
         return None;
     }
-    let mut client = context.peers.shared(&address).ok()?;
+    let mut client = context.peers.shared_client(&address).ok()?;
     let request = client.survey_managers(SurveyManagersRequest {});
     match tokio::time::timeout(LEADER_REQUEST_TIMEOUT, request).await {
         Ok(Ok(list)) => Some(list.into_inner()),
@@ -56,7 +57,7 @@ pub fn peer_statuses(context: &ManagerContext) -> Option<Vec<ManagerPeer>> {
         ManagerPeer {
             id: peer.member.id,
             name: manager_name(cluster, peer.member.id),
-            voter: peer.member.voter,
+            is_voter: peer.member.voter,
             since_contact_ms: u64::try_from(unreachable_ms).unwrap_or(u64::MAX),
             lag: peer.lag,
         }
@@ -88,10 +89,10 @@ pub fn list_as_leader(context: &ManagerContext) -> Option<pb::ListManagersRespon
                 name: peer.name.clone(),
                 address,
                 leader: is_self,
-                voter: peer.voter,
-                matched: member.and_then(|member| member.matched).unwrap_or(0),
+                voter: peer.is_voter,
+                matched: member.and_then(|member| member.matched_index).unwrap_or(0),
                 answering: is_self,
-                role: role_name(is_self, peer.voter).to_owned(),
+                role: role_name(is_self, peer.is_voter).to_owned(),
                 heard: peer.is_reachable(),
                 silent_ms: if peer.is_reachable() { 0 } else { peer.since_contact_ms },
                 lag: Some(peer.lag),
@@ -169,7 +170,7 @@ async fn list_by_probing(context: &ManagerContext) -> pb::ListManagersResponse {
             address: member.address.clone(),
             leader: is_leader,
             voter: member.voter,
-            matched: member.matched.unwrap_or(0),
+            matched: member.matched_index.unwrap_or(0),
             answering: is_self,
             role: role_name(is_leader, member.voter).to_owned(),
             heard: reachable,

@@ -1,10 +1,14 @@
 //! Detects that this manager is no longer a member of the cluster.
 //!
 //! A manager that was removed while it was offline, or excluded by a recovery, would otherwise start elections forever,
-//! or serve stale state together with other excluded managers. It queries the other managers at start-up, frequently
-//! while it has no contact with the leader, and periodically otherwise. It stops only if the response comes from a
-//! group that has a leader and whose term is not behind its own. After a recovery that is the recovered group, whose
-//! terms are far ahead. It also stops if a manager rejects its certificate as that of a removed node.
+//! or serve stale state together with other excluded managers.
+//!
+//! The manager asks its peers at start-up, frequently while it has no contact with the leader, and periodically
+//! otherwise. It stops in two cases:
+//!
+//! - A peer reports it as a non-member, and the peer's group has a leader and a term that is not behind this manager's.
+//!   After a recovery that is the recovered group, whose terms are far ahead.
+//! - A peer rejects its certificate as that of a removed node.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -104,7 +108,8 @@ pub async fn wait_for_removal(context: ManagerContext, data_dir: &Path) -> Strin
 fn is_membership_in_doubt(context: &ManagerContext) -> bool {
     let members = context.raft.members();
     let is_missing = !members.iter().any(|member| member.id == context.node_id);
-    is_missing || context.dispatch.contact.watch().borrow().elapsed() > LEADER_CONTACT_TIMEOUT
+    is_missing
+        || context.dispatch.leader_contact.watch().borrow().elapsed() > LEADER_CONTACT_TIMEOUT
 }
 
 /// Logs when this manager gains or loses its vote.
@@ -144,7 +149,7 @@ async fn find_peer_reporting_removal(context: &ManagerContext) -> Option<String>
 }
 
 async fn peer_reports_removal(context: &ManagerContext, address: &str, term: u64) -> bool {
-    let Ok(mut client) = context.peers.shared(address) else { return false };
+    let Ok(mut client) = context.peers.shared_client(address) else { return false };
     match tokio::time::timeout(REQUEST_TIMEOUT, client.standing(StandingRequest {})).await {
         Ok(Ok(response)) => {
             let response = response.into_inner();

@@ -15,7 +15,7 @@ use crate::context::ManagerContext;
 /// Interval between checks of the managers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A longer gap between checks means that this process was stalled. The check is then skipped, because messages from
-/// peers may still be unread.
+/// peers may still be unread, which would make healthy voters look unreachable.
 const STALL_THRESHOLD: Duration = Duration::from_secs(4);
 
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {

@@ -11,7 +11,7 @@ pub(super) fn write(text: &mut Exposition, state: &State, date_ms: u64) {
     let routes = state.routes().map(|(route, _)| route).filter(|route| route.is_https());
     let hosts: BTreeSet<&str> = routes.map(|route| route.host.as_str()).collect();
     for host in hosts {
-        let serving = state.certificates().served_for(host);
+        let serving = state.certificates().served_certificate(host);
         text.add(super::ROUTE_CERTIFICATE_MISSING, &[host], serving.is_none().into());
         if let Some((_, certificate)) = serving {
             let remaining_s = ms_to_seconds(certificate.not_after_ms) - ms_to_seconds(date_ms);

@@ -6,7 +6,7 @@ use cluster_daemon::metrics::Exposition;
 use cluster_model::task::PendingReason;
 use cluster_model::{DesiredState, Node, NodeState, RolloutState, Service, State, Task};
 use cluster_wire::object;
-use cluster_wire::usage::cores;
+use cluster_wire::usage::cpu_cores;
 
 use crate::metrics;
 use crate::usage::ClusterUsage;
@@ -44,7 +44,8 @@ fn add_task_counts(text: &mut Exposition, state: &State, service: &Service) {
         .iter()
         .for_each(|(stage, count)| text.add(metrics::SERVICE_TASKS, &[name, stage], *count));
     if !service.spec.mode.is_job() {
-        let desired = object::desired_tasks(state, service, object::count_tasks(state, service));
+        let desired =
+            object::desired_task_count(state, service, object::count_tasks(state, service));
         text.add(metrics::SERVICE_DESIRED, &[name], desired.into());
     }
     let rollout = service.rollout.as_ref().map(|rollout| rollout.state);
@@ -58,7 +59,7 @@ fn task_stage(state: &State, service: &Service, task: &Task) -> Option<&'static 
     match task.node {
         _ if task.status.state.is_terminal() => None,
         None => task.should_run().then_some("waiting"),
-        Some(node) if state.is_down(node) => None,
+        Some(node) if state.is_node_down(node) => None,
         Some(_) if task.desired > DesiredState::Running => Some("stopping"),
         Some(_) if object::counts_as_running(state, service, task) => Some("ready"),
         Some(_) => Some("starting"),
@@ -76,7 +77,7 @@ fn add_service_usage(
     let sum = cluster_usage.for_service(state, service);
     let Some(in_use) = sum.in_use.filter(|_| !sum.has_missing_reports) else { return };
     for (metric, value) in [
-        (metrics::SERVICE_CPU, cores(&in_use)),
+        (metrics::SERVICE_CPU, cpu_cores(&in_use)),
         (metrics::SERVICE_MEMORY, in_use.memory_bytes as f64),
         (metrics::SERVICE_RECEIVE, in_use.receive_rate as f64),
         (metrics::SERVICE_TRANSMIT, in_use.transmit_rate as f64),
@@ -95,10 +96,10 @@ fn add_node(text: &mut Exposition, state: &State, node: &Node, cluster_usage: &C
     let ratio = |permille: u32| f64::from(permille) / 1000.0;
     for (metric, value) in [
         (metrics::NODE_UP, Some((node.state == NodeState::Ready).into())),
-        (metrics::NODE_TASKS, Some(state.usage(node.id).tasks.into())),
+        (metrics::NODE_TASKS, Some(state.node_usage(node.id).tasks.into())),
         (metrics::NODE_CPU_CAPACITY, capacity.map(|total| total.cpu_nanos as f64 / 1e9)),
         (metrics::NODE_MEMORY_CAPACITY, capacity.map(|total| total.memory_bytes as f64)),
-        (metrics::NODE_CPU, host.as_ref().map(cores)),
+        (metrics::NODE_CPU, host.as_ref().map(cpu_cores)),
         (metrics::NODE_MEMORY, host.map(|used| used.memory_bytes as f64)),
         (metrics::NODE_CPU_RATIO, host.and_then(|used| used.cpu_permille).map(ratio)),
         (metrics::NODE_MEMORY_RATIO, host.and_then(|used| used.memory_permille).map(ratio)),

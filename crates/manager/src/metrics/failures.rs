@@ -44,7 +44,8 @@ impl FailureCounters {
         }
     }
 
-    /// Writes zeros too, because `increase()` misses the first failure of a series that starts at 1.
+    /// Writes the counters, including zeros: Prometheus' `increase()` would miss the first failure of a series that
+    /// starts at 1.
     pub(super) fn write(&self, text: &mut Exposition, state: &State) {
         for service in top_level_services(state) {
             let counts = lock(&self.0).get(&service.id).cloned().unwrap_or_default();

@@ -19,7 +19,8 @@ pub(super) fn write(text: &mut Exposition, state: &State, now_ms: u64) {
             text.add(super::JOB_LAST_SUCCESS, &labels, ms_to_seconds(at_ms));
         }
         let Some(schedule) = &job.spec.job.schedule else { continue };
-        // If successful launches are not retained, a success may have left no record.
+        // If successful launches are not retained, a success may have left no record. The job could then wrongly appear
+        // overdue, so the metric is omitted unless a success is known.
         if success_ms.is_some() || schedule.keep_succeeded > 0 {
             let first_ms = next_after(schedule, success_ms.unwrap_or(job.created_at_ms));
             let second_ms = first_ms.and_then(|at_ms| next_after(schedule, at_ms));
@@ -35,10 +36,10 @@ pub(super) fn write(text: &mut Exposition, state: &State, now_ms: u64) {
 /// Returns when each known run ended, and whether it succeeded. The last launch may be known only from its event.
 fn finished_runs(state: &State, job: &Service) -> Vec<(u64, bool)> {
     let retained = state
-        .children(job.id)
+        .launched_jobs(job.id)
         .chain([job])
         .map(|service| (service.run.finished_at_ms, service.run.outcome));
-    let event = state.events().and_then(|events| events.last_launch(&job.spec.name));
+    let event = state.events().and_then(|events| events.last_job_result(&job.spec.name));
     let recorded = event.and_then(|event| match event.happened {
         // An older event belongs to a removed job of the same name.
         EventDetail::JobEnded { outcome } if event.at_ms >= job.created_at_ms => {

@@ -72,7 +72,7 @@ pub(super) fn write_volume(
 fn is_replicated(state: &State, part: &Part) -> bool {
     part.second
         .as_ref()
-        .is_some_and(|copy| copy.state == CopyState::Current && !state.is_down(copy.node))
+        .is_some_and(|copy| copy.state == CopyState::Current && !state.is_node_down(copy.node))
 }
 
 /// Returns the name of a part (one node-local instance of a volume) as `volume ls` shows it.

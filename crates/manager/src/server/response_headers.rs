@@ -2,7 +2,8 @@
 //!
 //! - The addresses of all managers. `clusterctl` was configured with one address, and must reach the cluster when that
 //!   manager is gone.
-//! - This manager's feature version, because a manager ignores fields that it does not know.
+//! - This manager's feature version. A manager ignores request fields that it does not know, so the client needs the
+//!   version to detect that.
 //! - The cluster time.
 
 use std::task;

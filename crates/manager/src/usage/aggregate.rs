@@ -13,7 +13,7 @@ pub struct ServiceUsageTotal {
     /// The total, or `None` if no task was measured.
     pub in_use: Option<InUse>,
     /// Number of running tasks that the total does not include.
-    pub unmeasured: u32,
+    pub unmeasured_tasks: u32,
     /// Whether a worker with running tasks has no report at all. If not, the unmeasured tasks have only just started.
     pub has_missing_reports: bool,
 }
@@ -29,7 +29,7 @@ pub fn tasks_with_launches<'a>(
     state: &'a State,
     service: &'a Service,
 ) -> impl Iterator<Item = &'a Task> {
-    let family = std::iter::once(service).chain(state.children(service.id));
+    let family = std::iter::once(service).chain(state.launched_jobs(service.id));
     family.flat_map(|member| state.tasks_of_service(member.id))
 }
 
@@ -54,7 +54,7 @@ impl ClusterUsage {
                 let index = usage.services.binary_search_by_key(&service.0, |sum| sum.id).ok()?;
                 Some((usage.services[index].count, usage.services[index].in_use?))
             });
-            sum.unmeasured += count.saturating_sub(entry.map_or(0, |(measured, _)| measured));
+            sum.unmeasured_tasks += count.saturating_sub(entry.map_or(0, |(measured, _)| measured));
             if let Some((_, in_use)) = entry {
                 cluster_wire::usage::add(sum.in_use.get_or_insert_default(), &in_use);
             }

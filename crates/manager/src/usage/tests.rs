@@ -60,7 +60,7 @@ fn newest_report_wins_and_missing_reports_are_flagged() {
     let (state, mut usage) = (test_state(), ClusterUsage::default());
     let sum = |usage: &ClusterUsage| {
         let sum = usage.for_service(&state, web_service(&state));
-        (sum.in_use.map(|total| total.memory_bytes), sum.unmeasured, sum.has_missing_reports)
+        (sum.in_use.map(|total| total.memory_bytes), sum.unmeasured_tasks, sum.has_missing_reports)
     };
     assert_eq!(sum(&usage), (None, 4, true));
     for (age_ms, memory_bytes) in [(9000, 1), (100, 20), (5000, 300)] {

@@ -7,7 +7,7 @@ use cluster_model::alerts::{ClusterWarning, WarningKind as Kind};
 use cluster_pb::dispatcher::v1::{LogProgress, LogReport};
 
 use super::{WorkerMeasurements, carry_over_warning};
-use crate::api::control::log_targets::older_nodes;
+use crate::api::control::log_targets::nodes_without_log_forwarding;
 
 /// Time for which the warning about lost lines stays active after the latest loss.
 const LOSS_WARNING_DURATION_MS: u64 = 10 * 60 * 1000;
@@ -94,7 +94,7 @@ pub(super) fn warnings(state: &State, measurements: &WorkerMeasurements) -> Vec<
             });
         }
     }
-    if !targets.is_empty() && !older_nodes(state).is_empty() {
+    if !targets.is_empty() && !nodes_without_log_forwarding(state).is_empty() {
         let text = "workers of an earlier release forward no logs; see `clusterctl log-target ls`";
         found.push(ClusterWarning::new(Kind::LogForwardingOutdated, "", text));
     }

@@ -12,14 +12,14 @@ use cluster_planner::PlanTime;
 use super::log_targets::LogLossTracker;
 use crate::api::control::{log_targets, volumes};
 use crate::context::ManagerContext;
-use crate::dispatch::volumes::{PartMeasurements, measure_sized};
+use crate::dispatch::volumes::{PartMeasurements, measure_size_limited_parts};
 use crate::usage;
 
 /// Measurements that the workers report. A worker that does not respond in time is omitted.
 #[derive(Clone, Default)]
 pub struct WorkerMeasurements {
     pub(super) usage: BTreeMap<NodeId, Usage>,
-    pub(super) parts: Arc<PartMeasurements>,
+    pub(super) volume_parts: Arc<PartMeasurements>,
     /// Log forwarding reports, keyed by node name.
     pub(super) log_reports: BTreeMap<String, LogReport>,
     pub(super) log_losses: LogLossTracker,
@@ -49,12 +49,12 @@ impl WorkerMeasurements {
         };
         let (usage, parts, log_reports) = futures::join!(
             Box::pin(usage::gather(context, &state, &request)),
-            Box::pin(measure_sized(&context.dispatch.images, &state)),
+            Box::pin(measure_size_limited_parts(&context.dispatch.images, &state)),
             Box::pin(log_reports),
         );
         self.usage =
             reporting_nodes().filter_map(|id| Some((id, usage.for_node(id)?.clone()))).collect();
-        self.parts = Arc::new(parts);
+        self.volume_parts = Arc::new(parts);
         self.log_reports =
             log_reports.into_iter().map(|(node, report)| (node.to_owned(), report)).collect();
         self.log_losses.update(&state, &self.log_reports, context.clock.now_ms());
@@ -78,7 +78,7 @@ impl WarningInputs {
         now: PlanTime,
     ) -> Self {
         let settings = volumes::backups::data_settings(state);
-        let volumes = volumes::with_possible_warnings(state, &measurements.parts, now.ms);
+        let volumes = volumes::volumes_that_may_warn(state, &measurements.volume_parts, now.ms);
         Self { managers, settings, volumes, measurements, now }
     }
 }

@@ -12,9 +12,9 @@ const WARN_PERCENT: u128 = 90;
 const CLEAR_PERCENT: u128 = 85;
 
 /// Describes the usage if it has reached the warning threshold.
-fn describe_high_usage(used: u64, size: u64, is_open: bool) -> Option<String> {
+fn describe_high_usage(used: u64, size: u64, has_open_alert: bool) -> Option<String> {
     let percent = (u128::from(used) * 100).checked_div(size.into())?;
-    let threshold = if is_open { CLEAR_PERCENT } else { WARN_PERCENT };
+    let threshold = if has_open_alert { CLEAR_PERCENT } else { WARN_PERCENT };
     let free = size.saturating_sub(used) >> 20;
     (percent >= threshold).then(|| format!("is {percent} % full, with {free} MiB free"))
 }
@@ -36,11 +36,12 @@ pub(super) fn disk_warning(
 
 pub(super) fn volume_warnings(state: &State, volume: &pb::Volume) -> Vec<ClusterWarning> {
     let (name, mut found) = (&volume.name, Vec::new());
-    let is_open = carry_over_warning(state, Kind::VolumeAlmostFull, name).is_some();
+    let has_open_alert = carry_over_warning(state, Kind::VolumeAlmostFull, name).is_some();
     for part in &volume.parts {
         let mut warn = |kind, text: String| found.push(part_warning(volume, part, kind, &text));
-        if let Some(usage) =
-            part.used_bytes.and_then(|used| describe_high_usage(used, part.size_bytes, is_open))
+        if let Some(usage) = part
+            .used_bytes
+            .and_then(|used| describe_high_usage(used, part.size_bytes, has_open_alert))
         {
             let advice = format!("`clusterctl volume update {name} --size SIZE` enlarges it");
             warn(Kind::VolumeAlmostFull, format!("{usage}; {advice}"));

@@ -30,13 +30,16 @@ fn hang(_: &Task, report: &mut StatusReport) {
 }
 
 fn phases_and_kinds(messages: &[AlertMessage]) -> Vec<(AlertPhase, Option<W>)> {
-    messages.iter().map(|message| (message.phase, W::split(&message.objects[0]).1)).collect()
+    messages
+        .iter()
+        .map(|message| (message.phase, W::split_qualified(&message.objects[0]).1))
+        .collect()
 }
 
 /// Causes or repairs the problem behind a warning, and returns the resulting notifications.
 fn toggle_warning(fixture: &mut AlertFixture, kind: W, on: bool) -> Vec<AlertMessage> {
     warning_toggle(kind)(fixture, on);
-    fixture.run(90)
+    fixture.run_for_seconds(90)
 }
 
 #[test]
@@ -56,12 +59,12 @@ fn certificate_expiry_does_not_resolve_expiring_warning() {
     let mut f = AlertFixture::new(&[]);
     f.upload_certificate(HOST, 120_000);
     assert_eq!(
-        phases_and_kinds(&f.run(300)),
+        phases_and_kinds(&f.run_for_seconds(300)),
         [(Began, Some(W::CertificateExpiring)), (Began, Some(W::CertificateExpired))]
     );
     f.upload_certificate(HOST, 90 * DAY_MS);
     assert_eq!(
-        phases_and_kinds(&f.run(60)),
+        phases_and_kinds(&f.run_for_seconds(60)),
         [(Ended, Some(W::CertificateExpired)), (Ended, Some(W::CertificateExpiring))]
     );
 }
@@ -90,7 +93,7 @@ fn unused_port_does_not_hide_closed_route_port() {
             (ObservedState::Running, true, Some(STATUS_MESSAGE.into()));
     });
     f.create_routed_service(ServiceId(9), testing::service("api", 1), routes.into());
-    f.run(120);
+    f.run_for_seconds(120);
     let alerts = &f.state.monitoring().alerts;
     let is_reported = |host: &str| {
         alerts
@@ -107,7 +110,7 @@ fn unused_port_does_not_hide_closed_route_port() {
 fn outage_continues_while_route_port_is_closed() {
     let mut f = AlertFixture::new(&[]);
     let is_down = |f: &mut AlertFixture| {
-        f.run(900);
+        f.run_for_seconds(900);
         f.state.monitoring().alerts.troubles.contains_key(&AlertKind::ServiceDown.key("api"))
     };
     f.fault = Some(|_, report| (report.state, report.ready) = (ObservedState::Running, false));
@@ -141,7 +144,7 @@ fn outage_without_routes_ends_when_ports_listen_as_before() {
         f.create_routed_service(ServiceId(9), testing::service("api", 1), Vec::new());
         let is_down = [before, not_ready, closed, ready].map(|fault| {
             f.fault = Some(fault);
-            f.run(900);
+            f.run_for_seconds(900);
             f.state.monitoring().alerts.troubles.contains_key(&AlertKind::ServiceDown.key("api"))
         });
         assert_eq!(is_down, [false, true, stays_down, false]);
@@ -152,7 +155,10 @@ fn outage_without_routes_ends_when_ports_listen_as_before() {
 fn missing_certificate_is_not_resolved_while_no_worker_serves_routes() {
     let mut f = AlertFixture::new(&[]);
     warning_toggle(W::CertificateUnavailable)(&mut f, true);
-    assert_eq!(phases_and_kinds(&f.run(900)), [(Began, Some(W::CertificateUnavailable))]);
+    assert_eq!(
+        phases_and_kinds(&f.run_for_seconds(900)),
+        [(Began, Some(W::CertificateUnavailable))]
+    );
     let messages = toggle_warning(&mut f, W::IngressConstraintsUnmet, true);
     assert_eq!(phases_and_kinds(&messages), [(Began, Some(W::IngressConstraintsUnmet))]);
 }
@@ -185,7 +191,7 @@ fn space_warnings_neither_flap_nor_resolve_without_measurement() {
         f.usage().disk = percent.and_then(disk_with_usage);
         f.manager().disk = percent.and_then(disk_with_usage);
         f.part().used_bytes = percent;
-        assert_eq!(f.run(90).len(), count, "at {percent:?} %");
+        assert_eq!(f.run_for_seconds(90).len(), count, "at {percent:?} %");
     }
 }
 
@@ -194,9 +200,9 @@ fn warning_survives_node_loss_and_resolution_quotes_it() {
     let mut f = AlertFixture::new(&[]);
     toggle_warning(&mut f, W::NodeUnhealthy, true);
     f.set_unreachable(5, true);
-    assert_eq!(phases_and_kinds(&f.run(90)), [(Began, None)]);
+    assert_eq!(phases_and_kinds(&f.run_for_seconds(90)), [(Began, None)]);
     f.set_unreachable(5, false);
-    let title = f.run(90).pop().unwrap().title;
+    let title = f.run_for_seconds(90).pop().unwrap().title;
     assert!(title.starts_with("resolved: \"w5 takes no tasks: the disk is full\""), "{title}");
 }
 
@@ -220,7 +226,7 @@ fn alert_from_0_3_continues_without_hiding_others() {
         [(Began, Some(W::BackupFailed))]
     );
     f.evaluator = AlertEvaluator::default();
-    assert_eq!(f.run(90), []);
+    assert_eq!(f.run_for_seconds(90), []);
     let ended = toggle_warning(&mut f, W::SecondCopyMissing, false);
     assert_eq!(
         (phases_and_kinds(&ended), ended[0].trouble),
@@ -232,11 +238,11 @@ fn alert_from_0_3_continues_without_hiding_others() {
 fn flood_of_one_kind_does_not_suppress_other_kinds() {
     let mut f = AlertFixture::new(&[]);
     f.backups().overdue = true;
-    let volume = f.observed.volumes[0].clone();
-    f.observed
+    let volume = f.inputs.volumes[0].clone();
+    f.inputs
         .volumes
         .extend((0..150).map(|n| pb::Volume { name: format!("v{n}"), ..volume.clone() }));
-    f.run(90);
+    f.run_for_seconds(90);
     toggle_warning(&mut f, W::VolumeLost, true);
     let alerts = &f.state.monitoring().alerts;
     assert_eq!(alerts.troubles.len(), 101);
@@ -248,13 +254,13 @@ fn hung_job_raises_one_alert_across_leader_changes() {
     for overlap in [OverlapPolicy::Forbid, OverlapPolicy::Replace] {
         let mut f = AlertFixture::new(&[]);
         f.create_cron_job(overlap, 0);
-        assert_eq!(f.run(180), []);
+        assert_eq!(f.run_for_seconds(180), []);
         f.fault = Some(hang);
-        assert_eq!(phases_and_kinds(&f.run(180)), [(Began, None)]);
+        assert_eq!(phases_and_kinds(&f.run_for_seconds(180)), [(Began, None)]);
         f.evaluator = AlertEvaluator::default();
-        assert_eq!(f.run(360), []);
+        assert_eq!(f.run_for_seconds(360), []);
         f.fault = None;
-        assert_eq!(phases_and_kinds(&f.run(120)), [(Ended, None)]);
+        assert_eq!(phases_and_kinds(&f.run_for_seconds(120)), [(Ended, None)]);
     }
 }
 
@@ -267,15 +273,15 @@ fn job_that_always_overruns_does_not_flap() {
             hang(task, report);
         }
     });
-    assert_eq!(phases_and_kinds(&f.run(480)), [(Began, None)]);
+    assert_eq!(phases_and_kinds(&f.run_for_seconds(480)), [(Began, None)]);
 }
 
 #[test]
 fn missed_starting_deadline_raises_an_alert() {
     let mut f = AlertFixture::new(&[]);
     f.create_cron_job(OverlapPolicy::Forbid, 1);
-    (f.observed.now, f.evaluator) = ((f.now_ms() + 60_000).into(), AlertEvaluator::default());
-    assert_eq!(phases_and_kinds(&f.run(120)), [(Began, None), (Ended, None)]);
+    (f.inputs.now, f.evaluator) = ((f.now_ms() + 60_000).into(), AlertEvaluator::default());
+    assert_eq!(phases_and_kinds(&f.run_for_seconds(120)), [(Began, None), (Ended, None)]);
 }
 
 #[test]

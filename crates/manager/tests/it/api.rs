@@ -187,7 +187,7 @@ async fn task_message_shows_wait_for_unreachable_node() {
     assert_eq!(cluster.tasks(0, &id).await[0].message, message);
     // The watch must report the node's return, although the task object itself does not change.
     session.resume_heartbeats();
-    session.acknowledge(0).await;
+    session.acknowledge_endpoints(0).await;
     wait_for_message("").await;
     assert_eq!(cluster.tasks(0, &id).await[0].message, "");
 }

@@ -26,11 +26,11 @@ async fn role_can_call_only_its_own_services() {
     let as_manager = peer::JoinGroupRequest { node_id: worker.id.clone(), ..Default::default() };
     let result = PeerClient::new(as_worker).join_group(as_manager).await;
     assert_eq!(expect_error(result).0, Code::WrongRole);
-    let admin = channel(address, &cluster.admin);
+    let admin = channel(address, &cluster.admin_identity);
     let result = DispatcherClient::new(admin).session(tokio_stream::empty()).await;
     assert_eq!(expect_error(result).0, Code::WrongRole);
 
-    let token: JoinToken = cluster.token("worker").await.parse().unwrap();
+    let token: JoinToken = cluster.join_token("worker").await.parse().unwrap();
     let anonymous = TlsClient::pinned(token.ca_digest).unwrap();
     let anonymous = connect(address, &anonymous, &ChannelOptions::default()).await.unwrap();
     let result = ControlClient::new(anonymous).list_services(list).await;
@@ -41,7 +41,8 @@ async fn role_can_call_only_its_own_services() {
 async fn join_validates_token_name_and_clock() {
     let cluster = TestCluster::new().await;
     let address = &cluster.managers[0].address;
-    let (worker, manager) = (cluster.token("worker").await, cluster.token("manager").await);
+    let (worker, manager) =
+        (cluster.join_token("worker").await, cluster.join_token("manager").await);
     let join_error = async |token: &str, role: &str, name: &str| {
         code_of(&join(address, token, role, name).await.expect_err("the join should be rejected"))
     };
@@ -62,14 +63,14 @@ async fn join_validates_token_name_and_clock() {
     let new_token = cluster.control(0).get_token(rotate).await.unwrap().into_inner().token;
     assert_eq!(join_error(&worker, "worker", "x").await, Some(Code::WrongToken));
     join(address, &new_token, "worker", "x").await.unwrap();
-    assert_eq!(cluster.token("manager").await, manager, "the manager token is unchanged");
+    assert_eq!(cluster.join_token("manager").await, manager, "the manager token is unchanged");
 }
 
 #[tokio::test]
 async fn retried_join_returns_the_same_node() {
     let cluster = TestCluster::new().await;
     let address = &cluster.managers[0].address;
-    let token = cluster.token("worker").await;
+    let token = cluster.join_token("worker").await;
     let request = join_request(&token, "worker", "w", &KeyAndCsr::generate().unwrap());
     let first = send_join(address, &token, request.clone()).await.unwrap();
     let retried = send_join(address, &token, request.clone()).await.unwrap();
@@ -102,12 +103,12 @@ async fn only_members_can_renew_certificates() {
     assert_eq!(expect_error(ca.renew(renew()).await).0, Code::Removed);
 
     // The worker and the manager on one host may share a name. Only their IDs distinguish them then.
-    join(address, &cluster.token("worker").await, "worker", "manager-1").await.unwrap();
+    join(address, &cluster.join_token("worker").await, "worker", "manager-1").await.unwrap();
     let remove = control::RemoveNodeRequest { node: "manager-1".into(), force: true };
     assert_eq!(expect_error(cluster.control(0).remove_node(remove).await).0, Code::Ambiguous);
 
     // A manager certificate alone does not confer membership, and names and addresses must be unique.
-    let token = cluster.token("manager").await;
+    let token = cluster.join_token("manager").await;
     let second = join(address, &token, "manager", "manager-2").await.unwrap();
     let mut ca = CaClient::new(channel(address, &second));
     assert_eq!(expect_error(ca.renew(renew()).await).0, Code::Removed);

@@ -198,7 +198,8 @@ async fn offline_manager_adopts_rotated_unlock_key() {
     assert!(stderr_text(&output).contains("the one from before"), "{}", stderr_text(&output));
     assert!(run_unlock(&cluster.managers[2], &key).status.success());
     eventually("a response", async || cluster.info(2).await).await;
-    // Check the index instead of the log: the first lock may be logged again if its last step was interrupted.
+    // Check the log index in `keys.json` instead of the log output: the first lock may be logged again if its last step
+    // was interrupted.
     eventually("the new lock", async || {
         (lock_index(&cluster.managers[2]) > first_lock).then_some(())
     })
@@ -210,6 +211,6 @@ async fn offline_manager_adopts_rotated_unlock_key() {
     assert!(run_unlock(&cluster.managers[2], &new_key).status.success());
     let path = cluster.managers[0].data_dir.join("admin.json");
     let admin = Context::load(&path).unwrap().identity().unwrap();
-    cluster.admin = TlsIdentity::new(admin).unwrap();
+    cluster.admin_identity = TlsIdentity::new(admin).unwrap();
     eventually("a response", async || cluster.info(2).await).await;
 }

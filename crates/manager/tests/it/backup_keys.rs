@@ -16,7 +16,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_pb::dispatcher::v1::worker_message::Item;
 use cluster_planner::data::backups;
-use cluster_restic::{RepositoryTarget, ResticError, ResticRepository, SnapshotLabel};
+use cluster_restic::{NewSnapshotMetadata, RepositoryTarget, ResticError, ResticRepository};
 
 use crate::backups::{backup_directory, get_data_settings, recover_with_flags, set_target_request};
 use crate::harness::{LEASE, TestCluster, WorkerSession, eventually};
@@ -44,27 +44,27 @@ fn key_files(repository: &Path) -> Vec<PathBuf> {
 }
 
 /// Starts a service with the volume `data` on this worker.
-async fn start_volume_service(cluster: &TestCluster, home: &mut WorkerSession) {
+async fn start_volume_service(cluster: &TestCluster, session: &mut WorkerSession) {
     let request =
         control::CreateServiceRequest { spec: Some(spec_with_volume()), ..Default::default() };
     cluster.control(0).create_service(request).await.unwrap();
-    home.run_tasks(1).await;
+    session.run_tasks(1).await;
 }
 
 /// Requests a backup, and returns its ticket (operation id) and the password that the worker receives.
-async fn request_backup(cluster: &TestCluster, home: &mut WorkerSession) -> (u64, String) {
+async fn request_backup(cluster: &TestCluster, session: &mut WorkerSession) -> (u64, String) {
     let request = control::BackUpVolumeRequest { volume: "data".into(), ..Default::default() };
     let ticket = cluster.control(0).back_up_volume(request).await.unwrap().into_inner().ticket;
-    home.wait_for("a backup", |view| !view.volume_work.back_up.is_empty()).await;
-    (ticket, home.view.volume_work.back_up[0].repository.clone().unwrap().password)
+    session.wait_for("a backup", |view| !view.volume_work.back_up.is_empty()).await;
+    (ticket, session.view.volume_work.back_up[0].repository.clone().unwrap().password)
 }
 
-async fn finish_backup(home: &mut WorkerSession, ticket: u64) {
+async fn finish_backup(session: &mut WorkerSession, ticket: u64) {
     let backup =
         control::Backup { id: "00ff00ff".into(), method: "in-use".into(), ..Default::default() };
     let finished = vec![pb::FinishedWork { ticket, backup: Some(backup), ..Default::default() }];
-    home.send(Item::VolumeReport(pb::VolumeReport { finished, ..Default::default() })).await;
-    home.wait_for("the end of the backup", |view| view.volume_work.back_up.is_empty()).await;
+    session.send(Item::VolumeReport(pb::VolumeReport { finished, ..Default::default() })).await;
+    session.wait_for("the end of the backup", |view| view.volume_work.back_up.is_empty()).await;
 }
 
 async fn download_state(cluster: &TestCluster) -> (ArchiveHeader, State) {
@@ -82,8 +82,8 @@ async fn download_state(cluster: &TestCluster) -> (ArchiveHeader, State) {
 async fn backup_key_opens_volumes_and_workers_cannot_open_state() {
     let cluster = TestCluster::with_lease(1, LEASE * 20).await;
     let worker = cluster.join_worker("worker-1").await;
-    let mut home = worker.connect(&cluster.managers[0]).await;
-    start_volume_service(&cluster, &mut home).await;
+    let mut session = worker.connect(&cluster.managers[0]).await;
+    start_volume_service(&cluster, &mut session).await;
     let dir = backup_directory().unwrap();
     let backups = dir.path();
     cluster
@@ -94,9 +94,9 @@ async fn backup_key_opens_volumes_and_workers_cannot_open_state() {
     let key = cluster.control(0).get_backup_key(control::GetBackupKeyRequest {}).await;
     let key = key.unwrap().into_inner().key;
 
-    let (ticket, password) = request_backup(&cluster, &mut home).await;
-    Box::pin(repository(backups, "volumes/data/1", &password).open()).await.unwrap();
-    finish_backup(&mut home, ticket).await;
+    let (ticket, password) = request_backup(&cluster, &mut session).await;
+    Box::pin(repository(backups, "volumes/data/1", &password).open_or_init()).await.unwrap();
+    finish_backup(&mut session, ticket).await;
     let is_added = async || (key_files(&backups.join("volumes/data/1")).len() > 1).then_some(());
     eventually("a second key", is_added).await;
     let with_key = repository(backups, "volumes/data/1", &key);
@@ -116,8 +116,8 @@ async fn backups_to_an_unmounted_share_cause_warnings() {
     const WARNINGS: [&str; 2] = ["on the leader's own disk", "on that worker's own disk"];
     let cluster = TestCluster::with_lease(1, LEASE * 20).await;
     let worker = cluster.join_worker("worker-1").await;
-    let mut home = worker.connect(&cluster.managers[0]).await;
-    start_volume_service(&cluster, &mut home).await;
+    let mut session = worker.connect(&cluster.managers[0]).await;
+    start_volume_service(&cluster, &mut session).await;
     // Unlike /tmp, this directory is rarely a separate file system.
     let directory = tempfile::tempdir_in("/proc/self/root/var/tmp").unwrap();
     let share = directory.path().join("share/backups");
@@ -126,8 +126,8 @@ async fn backups_to_an_unmounted_share_cause_warnings() {
         .update_data_settings(set_target_request(share.to_str().unwrap(), None))
         .await
         .unwrap();
-    let (ticket, _) = request_backup(&cluster, &mut home).await;
-    finish_backup(&mut home, ticket).await;
+    let (ticket, _) = request_backup(&cluster, &mut session).await;
+    finish_backup(&mut session, ticket).await;
     let warnings_match = async |expected: bool| {
         let warnings = cluster.info(0).await?.warnings.concat();
         WARNINGS.iter().all(|text| warnings.contains(text) == expected).then_some(())
@@ -137,8 +137,8 @@ async fn backups_to_an_unmounted_share_cause_warnings() {
     eventually("the end of the warnings", async || warnings_match(false).await).await;
 }
 
-/// Replaces the manager with one that is recovered from a backup target in the format of 0.3.0. The part data/1 has a
-/// backup in that target.
+/// Replaces the manager with one that is recovered from a backup target in the format of 0.3.0. The part data/1 (the
+/// instance of the volume `data` for slot 1) has a backup in that target.
 async fn recover_from_shared_key(cluster: &mut TestCluster, backups: &Path, key: &str) {
     let (header, mut state) = download_state(cluster).await;
     let settings = DataChange::Settings {
@@ -173,8 +173,8 @@ async fn recover_from_shared_key(cluster: &mut TestCluster, backups: &Path, key:
     let mut bytes = Vec::new();
     cluster_archive::write(&header, &state, &mut bytes).unwrap();
     let stored = repository(backups, "state", key);
-    Box::pin(stored.open()).await.unwrap();
-    let label = SnapshotLabel { host: "cluster", method: "state", is_set_aside: false };
+    Box::pin(stored.open_or_init()).await.unwrap();
+    let label = NewSnapshotMetadata { host: "cluster", method: "state", is_set_aside: false };
     Box::pin(stored.store_bytes(label, "state.snapshot", &bytes)).await.unwrap();
 
     cluster.managers[0].kill();
@@ -188,23 +188,23 @@ async fn repositories_with_the_shared_key_get_separate_passwords() {
     const KEY: &str = "the key of release 0.3.0";
     let mut cluster = TestCluster::with_lease(1, LEASE * 20).await;
     let mut worker = cluster.join_worker("worker-1").await;
-    let mut home = worker.connect(&cluster.managers[0]).await;
-    start_volume_service(&cluster, &mut home).await;
+    let mut session = worker.connect(&cluster.managers[0]).await;
+    start_volume_service(&cluster, &mut session).await;
     let dir = backup_directory().unwrap();
     let backups = dir.path().join("backups");
     for name in ["volumes/data/1", "volumes/removed/1"] {
-        Box::pin(repository(&backups, name, KEY).open()).await.unwrap();
+        Box::pin(repository(&backups, name, KEY).open_or_init()).await.unwrap();
     }
     Box::pin(recover_from_shared_key(&mut cluster, &backups, KEY)).await;
     let shared_key = key_files(&backups.join("state")).remove(0);
     cluster.managers[0].restart(&[]);
     eventually("a leader", async || cluster.info(0).await).await;
     worker.supports_images = true;
-    let mut home = worker.connect(&cluster.managers[0]).await;
+    let mut session = worker.connect(&cluster.managers[0]).await;
 
     eventually("the key's removal", async || (!shared_key.exists()).then_some(())).await;
     assert!(!can_open(&repository(&backups, "state", KEY)).await);
-    let (_, password) = request_backup(&cluster, &mut home).await;
+    let (_, password) = request_backup(&cluster, &mut session).await;
     assert_ne!(password, KEY);
     assert!(can_open(&repository(&backups, "volumes/data/1", &password)).await);
 
@@ -213,12 +213,13 @@ async fn repositories_with_the_shared_key_get_separate_passwords() {
     let mut client = cluster.control(0);
     let request = control::ListBackupsRequest { volume: "removed".into(), part: "1".into() };
     let reply = async {
-        home.reply_to_image_request(pb::ImageReply {
-            error: "wrong password".into(),
-            ..Default::default()
-        })
-        .await;
-        home.reply_to_image_request(pb::ImageReply::default()).await.ask
+        session
+            .reply_to_image_request(pb::ImageReply {
+                error: "wrong password".into(),
+                ..Default::default()
+            })
+            .await;
+        session.reply_to_image_request(pb::ImageReply::default()).await.ask
     };
     let (listed, worker_request) = tokio::join!(client.list_backups(request), reply);
     listed.unwrap();

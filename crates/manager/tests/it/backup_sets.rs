@@ -14,7 +14,7 @@ async fn backup_set_opens_repositories_then_stops_task_then_reads() {
     let cluster = TestCluster::new().await;
     let mut control = cluster.control(0);
     let worker = cluster.join_worker("worker-1").await;
-    let mut home = worker.connect(&cluster.managers[0]).await;
+    let mut session = worker.connect(&cluster.managers[0]).await;
     // No manager can write to this path.
     let backup_to = Some("/dev/null/backups".to_owned());
     let settings = control::UpdateDataSettingsRequest { backup_to, ..Default::default() };
@@ -28,25 +28,26 @@ async fn backup_set_opens_repositories_then_stops_task_then_reads() {
     mounts.push(types::Mount { source: "log".into(), target: "/log".into(), ..mounts[0].clone() });
     let request = control::CreateServiceRequest { spec: Some(spec), ..Default::default() };
     control.create_service(request).await.unwrap();
-    let task = home.run_tasks(1).await.remove(0);
+    let task = session.run_tasks(1).await.remove(0);
 
-    home.wait_for("both repositories", |view| view.volume_work.back_up.len() == 2).await;
-    let open_work = home.view.volume_work.back_up.clone();
+    session.wait_for("both repositories", |view| view.volume_work.back_up.len() == 2).await;
+    let open_work = session.view.volume_work.back_up.clone();
     assert!(open_work.iter().all(|item| item.work() == Work::Open), "{open_work:?}");
-    assert_eq!(home.view.desired_state(&task), Some("running"));
+    assert_eq!(session.view.desired_state(&task), Some("running"));
     let finished = open_work
         .iter()
         .map(|item| dispatcher::FinishedWork { ticket: item.ticket, ..Default::default() });
     let report = dispatcher::VolumeReport { finished: finished.collect(), ..Default::default() };
-    home.send(Item::VolumeReport(report)).await;
+    session.send(Item::VolumeReport(report)).await;
 
-    home.wait_for("the task's shutdown", |view| {
-        view.desired_state(&task) == Some("shutdown") && view.volume_work.back_up.is_empty()
-    })
-    .await;
-    home.set_task_state(&task, "shutdown").await;
-    home.wait_for("both backups", |view| view.volume_work.back_up.len() == 2).await;
-    for item in &home.view.volume_work.back_up {
+    session
+        .wait_for("the task's shutdown", |view| {
+            view.desired_state(&task) == Some("shutdown") && view.volume_work.back_up.is_empty()
+        })
+        .await;
+    session.set_task_state(&task, "shutdown").await;
+    session.wait_for("both backups", |view| view.volume_work.back_up.len() == 2).await;
+    for item in &session.view.volume_work.back_up {
         assert!(item.stopped && item.work() == Work::Backup, "{item:?}");
         assert!(open_work.iter().all(|earlier| earlier.ticket != item.ticket));
         assert_eq!(item.set, ["data/1", "log/1"]);

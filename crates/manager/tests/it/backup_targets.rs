@@ -1,4 +1,5 @@
-//! Tests of changing the backup target.
+//! Tests of changing the backup target. A *part* is one node-local instance of a volume, and a *ticket* is the id of
+//! one backup operation.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as dispatcher;
@@ -20,22 +21,23 @@ async fn part_with_backup_at_old_target_survives_node_removal() {
     let cluster = TestCluster::new().await;
     let mut control = cluster.control(0);
     let worker = cluster.join_worker("worker-1").await;
-    let mut home = worker.connect(&cluster.managers[0]).await;
+    let mut session = worker.connect(&cluster.managers[0]).await;
     control.update_data_settings(set_target_request(OLD_TARGET)).await.unwrap();
     let request =
         control::CreateServiceRequest { spec: Some(spec_with_volume()), ..Default::default() };
     control.create_service(request).await.unwrap();
-    home.run_tasks(1).await;
+    session.run_tasks(1).await;
 
     let request = control::BackUpVolumeRequest { volume: "data".into(), ..Default::default() };
     let ticket = control.back_up_volume(request).await.unwrap().into_inner().ticket;
-    home.wait_for("the backup request", |view| !view.volume_work.back_up.is_empty()).await;
+    session.wait_for("the backup request", |view| !view.volume_work.back_up.is_empty()).await;
     let (id, method) = ("00ff00ff".to_owned(), "in-use".to_owned());
     let backup = Some(control::Backup { id, method, ..Default::default() });
     let finished = vec![dispatcher::FinishedWork { ticket, backup, ..Default::default() }];
-    home.send(Item::VolumeReport(dispatcher::VolumeReport { finished, ..Default::default() }))
+    session
+        .send(Item::VolumeReport(dispatcher::VolumeReport { finished, ..Default::default() }))
         .await;
-    home.wait_for("the end of the backup", |view| view.volume_work.back_up.is_empty()).await;
+    session.wait_for("the end of the backup", |view| view.volume_work.back_up.is_empty()).await;
 
     control.update_data_settings(set_target_request(NEW_TARGET)).await.unwrap();
     let request = control::RemoveNodeRequest { node: "worker-1".into(), force: true };

@@ -22,7 +22,8 @@ pub fn set_target_request(
     }
 }
 
-/// Creates a directory for backups. Managers reject targets in temporary directories, but do not resolve symlinks.
+/// Creates a directory for backups. Managers reject targets under `/tmp` but do not resolve symlinks, so the path
+/// reaches `/tmp` through `/proc/self/root`.
 pub fn backup_directory() -> std::io::Result<tempfile::TempDir> {
     tempfile::tempdir_in("/proc/self/root/tmp")
 }

@@ -35,7 +35,7 @@ async fn get_security(cluster: &TestCluster, manager: usize) -> control::GetSecu
 
 /// Loads a manager's identity from disk.
 fn stored_identity(cluster: &TestCluster, manager: usize) -> Identity {
-    Identity::load_any_age(&cluster.managers[manager].data_dir).unwrap()
+    Identity::load_ignoring_expiry(&cluster.managers[manager].data_dir).unwrap()
 }
 
 fn to_identity(response: RenewResponse, key: KeyAndCsr) -> Identity {
@@ -70,7 +70,7 @@ async fn confirm_trust(address: &str, identity: &TlsIdentity) -> Result<(), Stat
 }
 
 /// Returns `Some` once the last second of a certificate's validity has passed.
-fn expired(not_after: u64) -> Option<()> {
+fn poll_expired(not_after: u64) -> Option<()> {
     (now_unix() > not_after + 1).then_some(())
 }
 
@@ -89,10 +89,11 @@ async fn expired_worker_certificate_is_recovered_only_with_its_key() {
     .await;
     set_cert_validity(&cluster, 86_400).await;
     let old_admin = Context::load(&cluster.managers[0].data_dir.join("admin.json")).unwrap();
-    eventually("the certificate to expire", async || expired(leaf.not_after)).await;
+    eventually("the certificate to expire", async || poll_expired(leaf.not_after)).await;
 
     let result =
-        connect(address, &TlsClient::manager(&worker.identity), &ChannelOptions::default()).await;
+        connect(address, &TlsClient::for_any_manager(&worker.identity), &ChannelOptions::default())
+            .await;
     assert!(result.is_err(), "an expired certificate must be rejected");
     let recovered = recover_identity(address, &worker.identity).await.unwrap();
     assert_eq!(recovered.subject(), worker.identity.identity().subject(), "the same node");
@@ -153,7 +154,7 @@ async fn managers_recover_after_all_certificates_expired() {
         .map(|manager| stored_identity(&cluster, manager).not_after().unwrap())
         .max()
         .unwrap();
-    eventually("the certificates to expire", async || expired(last_expiry)).await;
+    eventually("the certificates to expire", async || poll_expired(last_expiry)).await;
     for manager in &mut cluster.managers {
         manager.restart(&[]);
     }
@@ -175,14 +176,15 @@ async fn managers_recover_after_all_certificates_expired() {
 #[tokio::test]
 async fn expired_non_member_rejoins_once_cluster_responds() {
     let mut cluster = TestCluster::new().await;
-    let (address, token) = (cluster.managers[0].address.clone(), cluster.token("manager").await);
+    let (address, token) =
+        (cluster.managers[0].address.clone(), cluster.join_token("manager").await);
     set_cert_validity(&cluster, 10).await;
     let old = join(&address, &token, "manager", "manager-2").await.unwrap().identity();
     set_cert_validity(&cluster, 86_400).await;
     let dir = cluster.managers[0].data_dir.with_file_name("manager-2");
     std::fs::create_dir(&dir).unwrap();
     old.store(&dir).unwrap();
-    eventually("the certificate to expire", async || expired(old.not_after().unwrap())).await;
+    eventually("the certificate to expire", async || poll_expired(old.not_after().unwrap())).await;
 
     let args = ["--join", &address, "--token", &token];
     cluster.managers[0].kill();
@@ -212,7 +214,8 @@ async fn ca_rotation_completes_across_a_leader_change() {
     let address = cluster.managers[1].address.clone();
     let worker = cluster.join_worker("worker-1").await;
     let mut session = worker.connect(&cluster.managers[1]).await;
-    let (old_token, old_admin) = (cluster.token("worker").await, cluster.admin.clone());
+    let (old_token, old_admin) =
+        (cluster.join_token("worker").await, cluster.admin_identity.clone());
     let before = get_security(&cluster, 0).await;
     assert!(before.rotation.is_none());
     cluster.control(0).rotate_ca(control::RotateCaRequest { force: false }).await.unwrap();
@@ -253,7 +256,7 @@ async fn ca_rotation_completes_across_a_leader_change() {
     assert_eq!(fresh.identity().ca_digests().len(), 2);
     // Renew the admin certificate before the last confirmation: the rotation does not wait for users, so the old CA may
     // be dropped immediately.
-    cluster.admin = renew_identity(&address, &old_admin).await;
+    cluster.admin_identity = renew_identity(&address, &old_admin).await;
     confirm_trust(&address, &fresh).await.unwrap();
     // The old CA is dropped without waiting for the worker, whose session is gone.
     eventually("the old CA to be dropped", async || {
@@ -265,7 +268,7 @@ async fn ca_rotation_completes_across_a_leader_change() {
     let last = renew_identity(&address, &fresh).await;
     assert_eq!(last.identity().ca_digests().len(), 1);
     confirm_trust(&address, &last).await.unwrap();
-    cluster.admin = renew_identity(&address, &cluster.admin).await;
+    cluster.admin_identity = renew_identity(&address, &cluster.admin_identity).await;
     eventually("the rotation to finish", async || {
         get_security(&cluster, alive).await.rotation.is_none().then_some(())
     })
@@ -274,7 +277,8 @@ async fn ca_rotation_completes_across_a_leader_change() {
     // Certificates of the old CA are no longer accepted.
     for identity in [&old_admin, &worker.identity] {
         let result =
-            connect(&address, &TlsClient::manager(identity), &ChannelOptions::default()).await;
+            connect(&address, &TlsClient::for_any_manager(identity), &ChannelOptions::default())
+                .await;
         assert!(result.is_err(), "{identity:?}");
     }
     let request = control::GetTokenRequest { role: "worker".into(), rotate: false };

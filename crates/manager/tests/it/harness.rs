@@ -127,7 +127,7 @@ impl Drop for ManagerProcess {
 
 pub struct TestCluster {
     pub managers: Vec<ManagerProcess>,
-    pub admin: TlsIdentity,
+    pub admin_identity: TlsIdentity,
     dir: TempDir,
 }
 
@@ -188,9 +188,9 @@ impl TestCluster {
         let path = first.data_dir.join("admin.json");
         let context = eventually("the context file", async || Context::load(&path).ok()).await;
         let admin = TlsIdentity::new(context.identity().unwrap()).unwrap();
-        let mut cluster = Self { managers: vec![first], admin, dir };
+        let mut cluster = Self { managers: vec![first], admin_identity: admin, dir };
         eventually("a leader", async || cluster.info(0).await).await;
-        let token = cluster.token("manager").await;
+        let token = cluster.join_token("manager").await;
         for number in 2..=managers {
             let join = cluster.managers[0].address.clone();
             let args = ["--join", &join, "--token", &token];
@@ -219,7 +219,7 @@ impl TestCluster {
 
     /// Adds a spare, which serves workers but does not vote. Returns its index in `managers`.
     pub async fn add_spare(&mut self) -> usize {
-        let (join, token) = (self.managers[0].address.clone(), self.token("manager").await);
+        let (join, token) = (self.managers[0].address.clone(), self.join_token("manager").await);
         let name = format!("manager-{}", self.managers.len() + 1);
         self.start_manager(&name, &["--join", &join, "--token", &token, "--spare"]);
         eventually("the spare to be reachable", async || {
@@ -231,7 +231,7 @@ impl TestCluster {
     }
 
     pub fn control(&self, manager: usize) -> ControlClient<Channel> {
-        ControlClient::new(channel(&self.managers[manager].address, &self.admin))
+        ControlClient::new(channel(&self.managers[manager].address, &self.admin_identity))
     }
 
     pub async fn info(&self, manager: usize) -> Option<control::GetClusterResponse> {
@@ -246,13 +246,13 @@ impl TestCluster {
         self.managers.iter().position(|manager| manager.address == leader.address)
     }
 
-    pub async fn token(&self, role: &str) -> String {
+    pub async fn join_token(&self, role: &str) -> String {
         let request = control::GetTokenRequest { role: role.into(), rotate: false };
         self.control(0).get_token(request).await.unwrap().into_inner().token
     }
 
     pub async fn join_worker(&self, name: &str) -> FakeWorker {
-        let token = self.token("worker").await;
+        let token = self.join_token("worker").await;
         FakeWorker::new(join(&self.managers[0].address, &token, "worker", name).await.unwrap())
     }
 
@@ -305,7 +305,7 @@ pub fn spec(name: &str, replicas: u32, published: u32) -> types::ServiceSpec {
 
 pub fn channel(address: &str, identity: &TlsIdentity) -> Channel {
     let options = ChannelOptions { keep_alive_timeout: hang_timeout(), ..Default::default() };
-    connect_lazy(address, &TlsClient::manager(identity), &options).unwrap()
+    connect_lazy(address, &TlsClient::for_any_manager(identity), &options).unwrap()
 }
 
 /// Joins as a new node: exchanges a join token for a certificate.

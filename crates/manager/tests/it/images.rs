@@ -11,7 +11,7 @@ const DIGEST_1: &str = "sha256:1111111111111111111111111111111111111111111111111
 const DIGEST_2: &str = "sha256:2222222222222222222222222222222222222222222222222222222222222222";
 
 /// Returns an image reply that contains only `digest`.
-fn digest(digest: &str) -> pb::ImageReply {
+fn digest_reply(digest: &str) -> pb::ImageReply {
     pb::ImageReply { digest: digest.into(), ..Default::default() }
 }
 
@@ -68,7 +68,7 @@ async fn revision_pins_the_digest_of_its_tag() {
     let request =
         control::CreateServiceRequest { spec: Some(spec("web", 1, 0)), ..Default::default() };
     let mut control = cluster.control(0);
-    let lookup = resolve_from_registry(&mut session, digest(DIGEST_1));
+    let lookup = resolve_from_registry(&mut session, digest_reply(DIGEST_1));
     let (created, ()) = tokio::join!(control.create_service(request), lookup);
     assert_eq!(created.unwrap().into_inner().warnings, [""; 0]);
     let first = get_web(&cluster).await;
@@ -78,7 +78,7 @@ async fn revision_pins_the_digest_of_its_tag() {
     update_web(&cluster, &mut session, false, None).await;
     assert_eq!(get_web(&cluster).await.revision, first.revision);
     // The tag has moved: the same spec creates a new revision, and a rollback restores the old digest.
-    update_web(&cluster, &mut session, true, Some(digest(DIGEST_2))).await;
+    update_web(&cluster, &mut session, true, Some(digest_reply(DIGEST_2))).await;
     let second = get_web(&cluster).await;
     assert_eq!(
         (pinned_digest(&second).as_deref(), second.revision),
@@ -113,7 +113,7 @@ async fn revision_pins_the_digest_of_its_tag() {
     assert_eq!(pinned_digest(&get_web(&cluster).await).as_deref(), Some(DIGEST_1));
 }
 
-/// Docker Hub may have an unrelated image with the same name.
+/// A loaded image must take precedence, because Docker Hub may have an unrelated image with the same name.
 #[tokio::test]
 async fn loaded_image_takes_precedence_over_registry() {
     let cluster = TestCluster::with_managers(2).await;
@@ -127,8 +127,10 @@ async fn loaded_image_takes_precedence_over_registry() {
         control::CreateServiceRequest { spec: Some(spec("web", 1, 0)), ..Default::default() };
     let mut control = cluster.control(0);
     // Two workers were offline when a newer archive was loaded, and one has joined since.
-    let loaded =
-        |at_ms, image_digest| pb::ImageReply { loaded_at_ms: Some(at_ms), ..digest(image_digest) };
+    let loaded = |at_ms, image_digest| pb::ImageReply {
+        loaded_at_ms: Some(at_ms),
+        ..digest_reply(image_digest)
+    };
     let worker_replies =
         [loaded(5, DIGEST_1), loaded(6, DIGEST_1), loaded(7, DIGEST_2), pb::ImageReply::default()];
     let replies = sessions
@@ -181,7 +183,7 @@ async fn image_load_fails_if_worker_restarts_within_lease() {
     let loading = cluster.control(0).load_images(tokio_stream::iter([upload])).await;
     let mut results = loading.unwrap().into_inner();
     session.wait_for("the request", |view| !view.image_requests.is_empty()).await;
-    worker.boot += 1;
+    worker.boot_number += 1;
     let _restarted = worker.connect(&cluster.managers[0]).await;
     let result = tokio::time::timeout(crate::harness::hang_timeout(), results.message()).await;
     let node = result.expect("the load hangs").unwrap().unwrap().node.unwrap();
@@ -239,10 +241,10 @@ async fn logins_reach_only_workers_that_pull() {
     let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
     let mut busy = one.connect(&cluster.managers[0]).await;
     cluster.create_service("web", 1, 0).await;
-    busy.wait_for("the login", |view| view.logins == ["docker.io"]).await;
+    busy.wait_for("the login", |view| view.login_registries == ["docker.io"]).await;
     let idle = two.connect(&cluster.managers[0]).await;
-    assert_eq!(idle.view.logins, [""; 0]);
+    assert_eq!(idle.view.login_registries, [""; 0]);
     // A removed login is withdrawn from the worker with the next update.
     cluster.control(0).set_login(login("docker.io", None)).await.unwrap();
-    busy.wait_for("the login to be withdrawn", |view| view.logins.is_empty()).await;
+    busy.wait_for("the login to be withdrawn", |view| view.login_registries.is_empty()).await;
 }

@@ -8,7 +8,8 @@ use crate::harness::{LEASE, TestCluster, WorkerView, eventually};
 
 #[tokio::test]
 async fn tasks_of_unreachable_worker_are_replaced_then_stopped() {
-    // The idle session is closed one lease after the replacement, and this test still needs it until then.
+    // The lease is long because the manager closes the idle session one lease after the task was replaced, and this
+    // test must use the session before that.
     let lease = LEASE * 4;
     let cluster = TestCluster::with_lease(1, lease).await;
     let manager = &cluster.managers[0];
@@ -29,7 +30,7 @@ async fn tasks_of_unreachable_worker_are_replaced_then_stopped() {
     assert_eq!(old.observed_state, "lost");
 
     // The session is still open, so any message makes the node ready again, and its stale task is stopped.
-    first.acknowledge(0).await;
+    first.acknowledge_endpoints(0).await;
     first
         .wait_for("the stale task's shutdown", |view| {
             view.desired_state(&lost_task) == Some("shutdown")

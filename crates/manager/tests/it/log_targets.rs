@@ -80,20 +80,20 @@ async fn workers_receive_changes_of_target_secret_and_service() {
     };
     control.create_log_target(in_cluster).await.unwrap();
     control.create_log_target(target_request("b", "otlp+http://127.0.0.1:4318")).await.unwrap();
-    session.wait_for("both targets", |view| view.log_orders.len() == 2).await;
+    session.wait_for("both targets", |view| view.log_targets.len() == 2).await;
     let excluded = |order: &pb::LogOrder| order.filter.clone().unwrap().excluded;
-    let orders = &session.view.log_orders;
+    let orders = &session.view.log_targets;
     assert_eq!((orders[0].published_port, excluded(&orders[0])), (Some(3100), vec!["loki".into()]));
     assert_eq!((orders[1].published_port, excluded(&orders[1])), (None, vec![]));
     cluster.create_service("collector", 0, 4318).await;
     session
         .wait_for("the collector to be excluded", |view| {
-            excluded(&view.log_orders[1]) == ["collector"]
+            excluded(&view.log_targets[1]) == ["collector"]
         })
         .await;
     let remove = control::RemoveServiceRequest { service: loki, ..Default::default() };
     control.remove_service(remove).await.unwrap();
-    session.wait_for("no port", |view| view.log_orders[0].published_port == Some(0)).await;
+    session.wait_for("no port", |view| view.log_targets[0].published_port == Some(0)).await;
 
     let update = |content: &str| control::UpdateFileRequest {
         kind: SECRET,
@@ -103,14 +103,14 @@ async fn workers_receive_changes_of_target_secret_and_service() {
     };
     assert!(expect_error(control.update_file(update("2")).await).1.contains("has no header"));
     control.update_file(update("X-Key: 2")).await.unwrap();
-    session.wait_for("the new version", |view| view.log_orders[0].headers == b"X-Key: 2").await;
+    session.wait_for("the new version", |view| view.log_targets[0].headers == b"X-Key: 2").await;
     let remove =
         control::RemoveFileRequest { kind: SECRET, name: "login".into(), ..Default::default() };
     assert!(expect_error(control.remove_file(remove.clone()).await).1.contains("log target a"));
     let target = control::RemoveLogTargetRequest { name: "a".into() };
     control.remove_log_target(target.clone()).await.unwrap();
     assert_eq!(expect_error(control.remove_log_target(target).await).0, Code::NotFound);
-    session.wait_for("one target", |view| view.log_orders.len() == 1).await;
+    session.wait_for("one target", |view| view.log_targets.len() == 1).await;
     control.remove_file(remove).await.unwrap();
 }
 
@@ -126,8 +126,8 @@ async fn any_manager_aggregates_reports_and_lists_older_workers() {
     for (manager, error) in [(0, ""), (1, "HTTP 401\n")] {
         let worker = cluster.join_worker(&format!("worker-{manager}")).await;
         let mut session = worker.connect(&cluster.managers[manager]).await;
-        session.wait_for("the target", |view| !view.log_orders.is_empty()).await;
-        let (id, error) = (session.view.log_orders[0].id, error.to_owned());
+        session.wait_for("the target", |view| !view.log_targets.is_empty()).await;
+        let (id, error) = (session.view.log_targets[0].id, error.to_owned());
         let progress =
             pb::LogProgress { id, error, sent_lines: 10, lost_lines: 3, ..Default::default() };
         session.send(ToManager::LogReport(pb::LogReport { targets: vec![progress] })).await;
@@ -136,7 +136,7 @@ async fn any_manager_aggregates_reports_and_lists_older_workers() {
     let mut older = cluster.join_worker("older").await;
     older.feature_version = ClusterVersion::V0_2;
     let older = older.connect(&cluster.managers[0]).await;
-    assert!(older.view.log_orders.is_empty());
+    assert!(older.view.log_targets.is_empty());
     let status = eventually("both reports", async || {
         let mut listed = list_targets(&cluster, 2).await;
         listed.targets.pop().filter(|row| row.nodes == 2 && listed.older_nodes == ["older"])

@@ -1,4 +1,5 @@
-//! Tests of log streaming from workers to clients.
+//! Tests of log streaming from workers to clients. A *keeper* is a worker that stores the last log lines of another
+//! worker's tasks, for the case that this worker goes down.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::logs_response::Item;

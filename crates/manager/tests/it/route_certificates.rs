@@ -32,13 +32,15 @@ async fn private_names_use_the_internal_ca() {
 
     let root = env.control().get_route_ca(pb::GetRouteCaRequest {}).await.unwrap().into_inner();
     test_env::verify_chain(&root.certificate, &first.chain, "nas");
-    assert!(!env.cluster.admin.identity().ca_pem.contains(&root.certificate));
+    assert!(!env.cluster.admin_identity.identity().ca_pem.contains(&root.certificate));
 
-    env.retry("nas", false).await.unwrap();
-    env.retry("nas", true).await.unwrap();
+    env.retry_certificate("nas", false).await.unwrap();
+    env.retry_certificate("nas", true).await.unwrap();
     assert_ne!(env.wait_for_new_certificate(&first).await.key, first.key);
-    assert_eq!(expect_error(env.retry("other", false).await).0, Code::NotFound);
-    assert!(expect_error(env.retry("*.example.com", false).await).1.contains("route cert"));
+    assert_eq!(expect_error(env.retry_certificate("other", false).await).0, Code::NotFound);
+    assert!(
+        expect_error(env.retry_certificate("*.example.com", false).await).1.contains("route cert")
+    );
 }
 
 #[tokio::test]
@@ -82,7 +84,9 @@ async fn uploaded_certificate_takes_precedence_until_removed() {
     env.wait_for_problem("app.lab.internal", "the uploaded certificate expires in 9 days").await;
     let info = format!("{:?}", env.cluster.info(0).await.unwrap());
     assert!(info.contains("the certificate of *.lab.internal expires in 9 days"), "{info}");
-    assert!(expect_error(env.retry("app.lab.internal", true).await).1.contains("uploaded"));
+    assert!(
+        expect_error(env.retry_certificate("app.lab.internal", true).await).1.contains("uploaded")
+    );
 
     let unused = ca.issue("spare.test", now).unwrap();
     upload("spare.test", &unused.chain_pem, unused.key_pem.expose()).await.unwrap();

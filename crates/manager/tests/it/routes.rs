@@ -119,7 +119,9 @@ async fn route_list_reports_wrong_port_and_redirect_loop() {
         };
         let sequence = session.send_report(vec![report]).await;
         session
-            .wait_for("the status message to be recorded", |view| view.acked_report >= sequence)
+            .wait_for("the status message to be recorded", |view| {
+                view.acked_report_sequence >= sequence
+            })
             .await;
         let routes = list_routes(&cluster, "", 0).await.routes;
         let problems: Vec<&str> = routes.iter().map(|route| route.problem.as_str()).collect();
@@ -163,11 +165,14 @@ async fn only_ingress_workers_receive_routes() {
             view.backends.get(&id).is_some_and(|tasks| tasks.contains(&task))
         })
         .await;
-    assert!(older.view.routed.is_empty() && older.view.assignments[&task].target_ports.is_empty());
+    assert!(
+        older.view.routed_services.is_empty()
+            && older.view.assignments[&task].target_ports.is_empty()
+    );
     assert!(list_routes(&cluster, "", 0).await.warnings[0].contains(": older; upgrade"));
 
     let mut session = cluster.join_worker("worker-1").await.connect(&cluster.managers[0]).await;
-    session.wait_for("the routes", |view| view.routed.contains_key(&id)).await;
+    session.wait_for("the routes", |view| view.routed_services.contains_key(&id)).await;
     for (constraint, serves) in
         [("node.labels.edge==true", false), ("node.hostname==worker-1", true)]
     {
@@ -175,7 +180,7 @@ async fn only_ingress_workers_receive_routes() {
             Some(pb::update_ingress_settings_request::List { items: vec![constraint.into()] });
         let request = pb::UpdateIngressSettingsRequest { nodes, ..Default::default() };
         cluster.control(0).update_ingress_settings(request).await.unwrap();
-        session.wait_for(constraint, |view| view.routed.contains_key(&id) == serves).await;
+        session.wait_for(constraint, |view| view.routed_services.contains_key(&id) == serves).await;
     }
 }
 
@@ -192,7 +197,7 @@ async fn autoscaling_sums_load_from_all_managers() {
             sessions[0].run_tasks(1).await;
         }
     }
-    let (id, routed) = sessions[1].view.routed.pop_first().unwrap();
+    let (id, routed) = sessions[1].view.routed_services.pop_first().unwrap();
     assert!(routed.reports_load);
     for session in &sessions {
         session.send(Item::Load(Load { requests: [(id.clone(), 25)].into() })).await;

@@ -1,4 +1,5 @@
-//! Tests of worker sessions: which messages workers receive, in which order, and when sessions end.
+//! Tests of worker sessions: which messages workers receive, in which order, and when sessions end. A *withdrawal*
+//! removes a task from the load balancers before the task is stopped.
 
 use std::time::Duration;
 
@@ -115,14 +116,14 @@ async fn matching_digest_skips_full_assignment_sync() {
 async fn session_from_earlier_boot_is_fenced() {
     let cluster = TestCluster::new().await;
     let mut worker = cluster.join_worker("worker-1").await;
-    worker.boot = 2;
+    worker.boot_number = 2;
     let _session = worker.connect(&cluster.managers[0]).await;
     eventually("boot 2", async || {
         let node = cluster.node(0, "worker-1").await;
         (node.description.unwrap().boot == 2).then_some(())
     })
     .await;
-    worker.boot = 1;
+    worker.boot_number = 1;
     let status = worker.open_session(&cluster.managers[0]).await.wait_for_close().await;
     assert_eq!(code_of(&status), Some(Code::Stopping));
     assert_eq!(cluster.node(0, "worker-1").await.description.unwrap().boot, 2);
@@ -157,13 +158,13 @@ async fn withdrawal_completes_after_all_workers_acknowledge() {
     assert!(version > 0);
     let first_waits = withdrawal_version(&first.view).is_some();
 
-    first.acknowledge(version).await;
+    first.acknowledge_endpoints(version).await;
     let message = "one worker still routes to the task";
     first
         .assert_never(Duration::from_millis(400), message, |view| view.withdrawn_version >= version)
         .await;
     assert!(second.view.withdrawn_version < version);
-    second.acknowledge(version).await;
+    second.acknowledge_endpoints(version).await;
     // Only the worker that runs the task needs the notification.
     let waiting = if first_waits { &mut first } else { &mut second };
     waiting.wait_for("the withdrawal", |view| view.withdrawn_version >= version).await;

@@ -2,7 +2,7 @@
 
 use cluster_model::ClusterVersion;
 use cluster_model::State;
-use cluster_model::testing::oldest_reader;
+use cluster_model::testing::min_reader_version;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::save_snapshot_response::Part;
 
@@ -26,7 +26,7 @@ async fn older_clients_get_0_2_format_or_full_state() {
     cluster.create_service("web", 1, 0).await;
     eventually("events", async || save_snapshot(&cluster, true).await.events().map(|_| ())).await;
     let reduced = save_snapshot(&cluster, false).await;
-    assert_eq!(oldest_reader(&reduced), ClusterVersion::V0_2);
+    assert_eq!(min_reader_version(&reduced), ClusterVersion::V0_2);
     assert_eq!(reduced.services().count(), 1);
 
     cluster.control(0).get_route_ca(pb::GetRouteCaRequest {}).await.unwrap();

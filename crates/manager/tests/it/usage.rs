@@ -116,12 +116,12 @@ async fn task_usage_is_on_demand_and_older_workers_are_named() {
     let _old = old.connect(&cluster.managers[0]).await;
 
     assert_eq!(get_usage(&cluster, 0, "").await.notices[0], "no numbers from old: older release");
-    session.wait_for("a watch", |view| !view.watches.is_empty()).await;
-    assert!(!session.view.watches[0].by_task);
+    session.wait_for("a watch", |view| !view.usage_watches.is_empty()).await;
+    assert!(!session.view.usage_watches[0].by_task);
 
     assert_eq!(get_usage(&cluster, 0, "web").await.tasks[0].in_use, None);
     session
-        .wait_for("a watch by task", |view| view.watches.iter().any(|watch| watch.by_task))
+        .wait_for("a watch by task", |view| view.usage_watches.iter().any(|watch| watch.by_task))
         .await;
     let tasks = vec![usage_sum(task.0 ^ 1, 1), usage_sum(task.0, 5)];
     session.send(ToManager::Usage(Usage { by_task: true, tasks, ..Default::default() })).await;

@@ -52,7 +52,7 @@ async fn assert_revoked_everywhere(cluster: &TestCluster, user: &TlsIdentity) {
 /// Tests the creation and revocation of users on three managers. Replaces the cluster's `admin.json` identity.
 pub async fn check_user_lifecycle(cluster: &mut TestCluster) {
     let first = cluster.managers[0].address.clone();
-    let anna = create_user(cluster, &cluster.admin, "anna").await;
+    let anna = create_user(cluster, &cluster.admin_identity, "anna").await;
     // The new user is accepted immediately, even by a manager that may not have applied the creation yet.
     for manager in &cluster.managers {
         list_users(&manager.address, &anna).await.unwrap();
@@ -79,7 +79,7 @@ pub async fn check_user_lifecycle(cluster: &mut TestCluster) {
     assert_eq!(expect_error(renewal).0, Code::Revoked);
 
     // Revoking `admin.json` invalidates all copies of that file, and the first manager writes a new one.
-    let stolen = cluster.admin.clone();
+    let stolen = cluster.admin_identity.clone();
     assert_eq!(
         expect_error(revoke_user(&first, &stolen, "admin.json").await).0,
         Code::InvalidField
@@ -87,14 +87,14 @@ pub async fn check_user_lifecycle(cluster: &mut TestCluster) {
     revoke_user(&first, &anna, "admin.json").await.unwrap();
     assert_revoked_everywhere(cluster, &stolen).await;
     let path = cluster.managers[0].data_dir.join("admin.json");
-    cluster.admin = eventually("another admin.json", async || {
+    cluster.admin_identity = eventually("another admin.json", async || {
         let identity = Context::load(&path).ok()?.identity().ok()?;
         let is_new = identity.node_id != stolen.identity().node_id;
         is_new.then(|| TlsIdentity::new(identity).unwrap())
     })
     .await;
     for manager in &cluster.managers {
-        list_users(&manager.address, &cluster.admin).await.unwrap();
+        list_users(&manager.address, &cluster.admin_identity).await.unwrap();
     }
 
     cluster.managers[1].stop();

@@ -16,7 +16,7 @@ fn volume_spec(protection: Option<types::VolumeProtection>) -> Option<types::Vol
 }
 
 /// Returns protection settings with the given numbers of copies and snapshots.
-fn copies(copies: u32, snapshots: Option<u32>) -> Option<types::VolumeProtection> {
+fn protection_with(copies: u32, snapshots: Option<u32>) -> Option<types::VolumeProtection> {
     Some(types::VolumeProtection { copies, snapshots, ..Default::default() })
 }
 
@@ -38,13 +38,13 @@ fn assert_error((code, message): (Code, String), expected: Code, substring: &str
 async fn update_preserves_unspecified_protection_settings() {
     let cluster = TestCluster::new().await;
     let mut control = cluster.control(0);
-    control.create_volume(create_request(copies(2, Some(5)))).await.unwrap();
+    control.create_volume(create_request(protection_with(2, Some(5)))).await.unwrap();
     for (requested, expected) in [
         // Clients of earlier releases send no protection settings.
-        (None, copies(2, Some(5))),
-        (copies(0, Some(0)), copies(2, Some(0))),
-        (copies(1, Some(0)), None),
-        (copies(0, Some(0)), None),
+        (None, protection_with(2, Some(5))),
+        (protection_with(0, Some(0)), protection_with(2, Some(0))),
+        (protection_with(1, Some(0)), None),
+        (protection_with(0, Some(0)), None),
     ] {
         let request =
             control::UpdateVolumeRequest { name: "data".into(), spec: volume_spec(requested) };
@@ -91,7 +91,7 @@ async fn impossible_part_operations_are_rejected_with_hints() {
     let mut control = cluster.control(0);
     let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
     let mut home = one.connect(&cluster.managers[0]).await;
-    control.create_volume(create_request(copies(2, None))).await.unwrap();
+    control.create_volume(create_request(protection_with(2, None))).await.unwrap();
     let request =
         control::CreateServiceRequest { spec: Some(spec_with_volume()), ..Default::default() };
     let service = control.create_service(request).await.unwrap().into_inner();
@@ -147,7 +147,7 @@ async fn replacement_of_a_second_copy_is_forecast_and_listed() {
     let mut control = cluster.control(0);
     let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
     let mut home = one.connect(&cluster.managers[0]).await;
-    control.create_volume(create_request(copies(2, None))).await.unwrap();
+    control.create_volume(create_request(protection_with(2, None))).await.unwrap();
     let request =
         control::CreateServiceRequest { spec: Some(spec_with_volume()), ..Default::default() };
     control.create_service(request).await.unwrap();
@@ -266,11 +266,11 @@ async fn btrfs_volumes_are_rejected_without_a_capable_worker() {
     let mut red_hat = cluster.join_worker("worker-1").await;
     red_hat.lacks_btrfs = true;
     let mut home = red_hat.connect(&cluster.managers[0]).await;
-    let error = expect_error(control.create_volume(create_request(copies(2, None))).await);
+    let error = expect_error(control.create_volume(create_request(protection_with(2, None))).await);
     assert_error(error, Code::NotNow, "no worker can use btrfs");
     let mut spec = spec_with_volume();
     let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
-    container.mounts[0].volume = volume_spec(copies(1, Some(3)));
+    container.mounts[0].volume = volume_spec(protection_with(1, Some(3)));
     let request = control::CreateServiceRequest { spec: Some(spec), ..Default::default() };
     let error = expect_error(control.create_service(request).await);
     assert_error(error, Code::NotNow, "no worker can use btrfs");
@@ -282,8 +282,10 @@ async fn btrfs_volumes_are_rejected_without_a_capable_worker() {
     home.run_tasks(1).await;
     let debian = cluster.join_worker("worker-2").await;
     let _session = debian.connect(&cluster.managers[0]).await;
-    let update =
-        control::UpdateVolumeRequest { name: "data".into(), spec: volume_spec(copies(2, None)) };
+    let update = control::UpdateVolumeRequest {
+        name: "data".into(),
+        spec: volume_spec(protection_with(2, None)),
+    };
     let error = expect_error(control.update_volume(update).await);
     assert_error(error, Code::NotNow, "on worker-1, which cannot use btrfs");
 }
@@ -294,7 +296,7 @@ async fn node_removal_error_lists_replicated_parts_separately() {
     let mut control = cluster.control(0);
     let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
     let mut home = one.connect(&cluster.managers[0]).await;
-    control.create_volume(create_request(copies(2, None))).await.unwrap();
+    control.create_volume(create_request(protection_with(2, None))).await.unwrap();
     // The task's other volume has no second copy, which prevents a takeover.
     let mut service = spec_with_volume();
     let mounts = &mut service.task.as_mut().unwrap().container.as_mut().unwrap().mounts;

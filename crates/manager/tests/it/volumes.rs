@@ -131,7 +131,8 @@ async fn volumes_of_one_task_move_together() {
     home.wait_for("both moves to fail", |view| view.volume_work.send.is_empty()).await;
 }
 
-/// Otherwise the task would be stopped and then stay pending.
+/// Without this check, the move would stop the task, which would then stay pending because it cannot run on the new
+/// node.
 #[tokio::test]
 async fn move_is_rejected_if_task_cannot_follow() {
     let cluster = TestCluster::new().await;

@@ -106,7 +106,7 @@ impl MailSettings {
             return Err(invalid("mail_from", "is missing; give --mail-from too".into()));
         }
         check_address("mail_from", &settings.from)?;
-        check_ca("mail_ca", &settings.ca_pem)?;
+        check_ca_size("mail_ca", &settings.ca_pem)?;
         Ok(settings)
     }
 }
@@ -127,7 +127,7 @@ pub(super) fn check_address(field: &str, address: &str) -> Result<(), Validation
     Err(invalid(field, format!("`{}` is not an address such as ops@example.com", excerpt(address))))
 }
 
-pub(super) fn check_ca(field: &str, pem: &str) -> Result<(), ValidationError> {
+pub(super) fn check_ca_size(field: &str, pem: &str) -> Result<(), ValidationError> {
     if pem.len() > MAX_CA_BYTES {
         let max_kib = MAX_CA_BYTES >> 10;
         return Err(invalid(

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::mail::{check_address, check_ca};
+use super::mail::{check_address, check_ca_size};
 use crate::cluster::Secret;
 use crate::validate::{self, ValidationError};
 
@@ -19,7 +19,7 @@ const MAX_URL_BYTES: usize = 2048;
 pub struct AlertTarget {
     pub spec: AlertTargetSpec,
     pub created_at_ms: u64,
-    /// The state of this target's rate limiter.
+    /// The state of the rate limiter that paces the messages to this target.
     pub pace: RateLimitState,
     /// Time of the last successful delivery, or 0 if there was none.
     pub delivered_at_ms: u64,
@@ -43,7 +43,8 @@ pub struct AlertTargetSpec {
     pub header_secret: Option<String>,
 }
 
-/// The receiver of a target's messages. A `ca_pem` is trusted in addition to the host's trust store.
+/// The receiver of a target's messages. The CA certificates in a `ca_pem` field are trusted in addition to the host's
+/// trust store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AlertDestination {
@@ -105,7 +106,7 @@ impl AlertTargetSpec {
         !matches!(self.destination, AlertDestination::Alive { .. })
     }
 
-    pub fn check(&self) -> Result<(), ValidationError> {
+    pub fn validate(&self) -> Result<(), ValidationError> {
         let refuse =
             |field: &str, problem: String| Err(ValidationError { field: field.into(), problem });
         match &self.destination {
@@ -114,7 +115,7 @@ impl AlertTargetSpec {
                 if url.expose().len() > MAX_URL_BYTES {
                     return refuse("url", format!("use at most {MAX_URL_BYTES} characters"));
                 }
-                check_ca("ca", ca_pem)?;
+                check_ca_size("ca", ca_pem)?;
             }
             AlertDestination::Mail { recipients } => {
                 if self.header_secret.is_some() {

@@ -28,8 +28,9 @@ macro_rules! warning_kinds {
     };
 }
 
-// The columns are the kind, its name and the prefix of its object. Some objects are whole clauses, because 0.3.0 sent
-// them in that form and receivers may match on them.
+// The columns are the kind, its name and the prefix of its *object*, the text that names the subject of a warning
+// ("node " + "worker-1"). Some objects are whole clauses, because release 0.3.0 sent them in that form and webhook
+// receivers may match on them.
 warning_kinds! {
     ManagerSilent: "manager_silent", "";
     ManagerLeaving: "manager_leaving", "manager ";
@@ -87,14 +88,15 @@ impl WarningKind {
         Self::ALL.iter().copied().find(|kind| kind.name() == name)
     }
 
-    /// Returns the object in the form that alerts and messages store. The kind is part of that string because `apply`
-    /// identifies an alert by [`super::AlertKind::key`], which must be the same in every release.
-    pub fn qualify(self, object: &str) -> String {
+    /// Returns `OBJECT#KIND`, the form that alerts and messages store. `apply` identifies an alert by
+    /// [`super::AlertKind::key`], which must be the same in every release and has no field for the warning's kind.
+    /// Appending the kind keeps different warnings about one object apart.
+    pub fn qualify_object(self, object: &str) -> String {
         format!("{object}#{}", self.name())
     }
 
-    /// Reverses [`Self::qualify`]. The kind is `None` for other alerts, and for warnings that 0.3.0 recorded.
-    pub fn split(stored: &str) -> (&str, Option<Self>) {
+    /// Reverses [`Self::qualify_object`]. The kind is `None` for other alerts, and for warnings that 0.3.0 recorded.
+    pub fn split_qualified(stored: &str) -> (&str, Option<Self>) {
         match stored.rsplit_once('#') {
             Some((object, name)) => (object, Self::from_name(name)),
             None => (stored, None),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cluster_input::quote::{one_line, shortened};
+use cluster_input::quote::{one_line, truncate_with_ellipsis};
 
 use super::ApplyContext;
 use crate::alerts::{
@@ -14,7 +14,7 @@ use crate::command::{ApplyError, ApplyReply};
 use crate::secrets::FileKind;
 use crate::validate::{self, ValidationError};
 
-pub(super) const KIND: &str = "alert target";
+pub(super) const TARGET_KIND: &str = "alert target";
 const MAX_REASON_CHARS: usize = 300;
 
 impl ApplyContext<'_> {
@@ -45,12 +45,12 @@ impl ApplyContext<'_> {
             AlertChange::Failed { target, reason } => {
                 let target = existing_target(&mut alerts, target)?;
                 let since_ms = target.failure.as_ref().map_or(at_ms, |failure| failure.since_ms);
-                let reason = shortened(&one_line(reason), MAX_REASON_CHARS);
+                let reason = truncate_with_ellipsis(&one_line(reason), MAX_REASON_CHARS);
                 target.failure = Some(DeliveryFailure { since_ms, reason });
             }
         }
-        // Delivery results do not bump the version. Otherwise a busy target would make every update from the leader
-        // stale.
+        // Delivery results do not bump the version. An `AlertUpdate` from the leader is refused if the version has
+        // changed since the evaluation, so frequent deliveries would otherwise block every update.
         if !matches!(change, AlertChange::Delivered { .. } | AlertChange::Failed { .. }) {
             alerts.version = self.index;
         }
@@ -60,7 +60,8 @@ impl ApplyContext<'_> {
 
     fn set_mail(&self, alerts: &mut AlertState, change: &MailChange) -> Result<(), ApplyError> {
         let settings = alerts.mail.with_change(change).map_err(ApplyError::Invalid)?;
-        let mut mail_targets = alerts.targets.iter().filter(|(_, target)| is_mail(&target.spec));
+        let mut mail_targets =
+            alerts.targets.iter().filter(|(_, target)| is_mail_target(&target.spec));
         if let Some((name, _)) = mail_targets.next().filter(|_| settings.server.is_empty()) {
             let problem = format!("alert target `{name}` needs it; remove that first");
             return Err(ApplyError::Invalid(ValidationError {
@@ -85,7 +86,7 @@ impl ApplyContext<'_> {
     }
 }
 
-fn is_mail(spec: &AlertTargetSpec) -> bool {
+fn is_mail_target(spec: &AlertTargetSpec) -> bool {
     matches!(spec.destination, AlertDestination::Mail { .. })
 }
 
@@ -93,7 +94,7 @@ fn existing_target<'a>(
     alerts: &'a mut AlertState,
     name: &str,
 ) -> Result<&'a mut AlertTarget, ApplyError> {
-    let missing = || ApplyError::NotFound { kind: KIND.into(), id: name.to_owned() };
+    let missing = || ApplyError::NotFound { kind: TARGET_KIND.into(), id: name.to_owned() };
     alerts.targets.get_mut(name).map(Arc::make_mut).ok_or_else(missing)
 }
 
@@ -106,9 +107,9 @@ fn create_target(
     let refuse = |field: &str, problem: String| {
         Err(ApplyError::Invalid(ValidationError { field: field.into(), problem }))
     };
-    validate::name("name", name).and_then(|()| spec.check()).map_err(ApplyError::Invalid)?;
+    validate::name("name", name).and_then(|()| spec.validate()).map_err(ApplyError::Invalid)?;
     if alerts.targets.contains_key(name) {
-        return Err(ApplyError::NameTaken { kind: KIND.into(), name: name.to_owned() });
+        return Err(ApplyError::NameTaken { kind: TARGET_KIND.into(), name: name.to_owned() });
     }
     if alerts.targets.len() >= MAX_ALERT_TARGETS {
         return refuse(
@@ -116,7 +117,7 @@ fn create_target(
             format!("there are {MAX_ALERT_TARGETS} targets already; remove one"),
         );
     }
-    if is_mail(spec) && alerts.mail.server.is_empty() {
+    if is_mail_target(spec) && alerts.mail.server.is_empty() {
         let hint = "`clusterctl cluster update --mail-server URL --mail-from ADDRESS` names one";
         return refuse("recipients", format!("the cluster has no mail server; {hint}"));
     }
@@ -143,7 +144,7 @@ fn remove_target(alerts: &mut AlertState, name: &str) -> Result<(), ApplyError> 
     for alert in alerts.troubles.values_mut().filter(|alert| alert.told.contains(name)) {
         Arc::make_mut(alert).told.remove(name);
     }
-    if alerts.recipients().next().is_none() {
+    if alerts.message_targets().next().is_none() {
         alerts.troubles.clear();
     }
     Ok(())

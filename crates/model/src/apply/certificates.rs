@@ -15,7 +15,7 @@ use crate::ingress::{MAX_ROUTES, RouteTls};
 use crate::validate::{self, ValidationError};
 
 const MAX_ACME_ACCOUNTS: usize = 4;
-/// The leader stays far below these limits: it drops certificates without a route, and limits concurrent orders.
+/// The leader stays far below these limits: it drops certificates without a route, and limits concurrent ACME orders.
 const MAX_ISSUANCES: usize = 2 * MAX_ROUTES;
 const MAX_CHALLENGES: usize = 64;
 
@@ -27,7 +27,7 @@ impl ApplyContext<'_> {
         let store = self.state.certificates();
         match change {
             CertificateChange::Upload { host, certificate } => {
-                self.set_upload(host, certificate.as_ref())?;
+                self.set_uploaded_certificate(host, certificate.as_ref())?;
             }
             CertificateChange::Retry { host, new_key } => self.retry_issuance(host, *new_key)?,
             CertificateChange::CreateCa(ca) if store.ca().is_none() => {
@@ -39,7 +39,7 @@ impl ApplyContext<'_> {
             }
             CertificateChange::CreateCa(_) | CertificateChange::CreateSelfCheck(_) => {}
             CertificateChange::SetAccount { directory, before, account } => {
-                self.set_account(directory, before.as_ref(), account.as_ref())?;
+                self.set_acme_account(directory, before.as_ref(), account.as_ref())?;
             }
             CertificateChange::Advance(steps) => {
                 let (mut accepted, mut refused) = (0, 0);
@@ -71,7 +71,7 @@ impl ApplyContext<'_> {
         let Some(current) = self.state.certificates().ca() else {
             return Err(ApplyError::NotNow("the cluster has no CA for routes yet".to_owned()));
         };
-        // The command may be repeated after its rotation has finished.
+        // If this CA is already the current CA, the command is a duplicate from a finished rotation, and is ignored.
         if current != next {
             self.edit_issuers(|issuers| issuers.next_ca = Some(next.clone()));
         }
@@ -94,7 +94,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    fn set_upload(
+    fn set_uploaded_certificate(
         &mut self,
         host: &str,
         certificate: Option<&TlsCertificate>,
@@ -137,7 +137,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    fn set_account(
+    fn set_acme_account(
         &mut self,
         directory: &str,
         before: Option<&String>,
@@ -171,7 +171,7 @@ impl ApplyContext<'_> {
             return None;
         }
         let mut challenge = None;
-        let reset = IssuanceState {
+        let without_attempt = IssuanceState {
             is_forced: false,
             dns: None,
             order: None,
@@ -192,7 +192,8 @@ impl ApplyContext<'_> {
                     EventDetail::NotIssued { why },
                 );
                 let order = issuance.order.filter(|_| *keeps_order);
-                issuance = IssuanceState { order, failure: Some(failure.clone()), ..reset };
+                issuance =
+                    IssuanceState { order, failure: Some(failure.clone()), ..without_attempt };
             }
             IssuanceStep::Issued { certificate, at_ms } => {
                 self.record_object_event(EventKind::Certificate, host, EventDetail::Issued);
@@ -204,7 +205,7 @@ impl ApplyContext<'_> {
             IssuanceStep::Window { start_ms, end_ms } => {
                 issuance.window_ms = Some((*start_ms, *end_ms))
             }
-            IssuanceStep::Abandon => issuance = reset,
+            IssuanceStep::Abandon => issuance = without_attempt,
             IssuanceStep::Forget => issuance = IssuanceState::default(),
         }
         self.set_challenge(host, challenge);
@@ -251,7 +252,8 @@ impl ApplyContext<'_> {
     /// certificate.
     fn issuer_for_host(&self, host: &str) -> RouteTls {
         let route = self.state.routes_of_host(host).next();
-        let route = route.filter(|_| self.state.certificates().uploaded_for(host).is_none());
+        let route =
+            route.filter(|_| self.state.certificates().uploaded_certificate(host).is_none());
         route.map_or(RouteTls::Off, |(route, _)| route.effective_tls())
     }
 

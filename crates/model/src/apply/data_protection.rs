@@ -25,7 +25,7 @@ use crate::volume::transfer::ImportLocation;
 use crate::volume::{Part, Volume, VolumeSpec};
 
 impl ApplyContext<'_> {
-    pub(super) fn change_data(
+    pub(super) fn change_data_protection(
         &mut self,
         change: &DataChange,
         at_ms: u64,
@@ -75,7 +75,7 @@ impl ApplyContext<'_> {
             }
             DataChange::OrderTakeover { parts, cause, accepts_loss } => {
                 for at in parts {
-                    self.order_takeover(at, *cause, *accepts_loss, at_ms)?;
+                    self.request_takeover(at, *cause, *accepts_loss, at_ms)?;
                 }
             }
             DataChange::TakeOver { parts, order, ticket } => {
@@ -84,7 +84,13 @@ impl ApplyContext<'_> {
                 }
             }
             DataChange::RestoreAs { name, spec, volume, part, from, node, ticket } => {
-                self.restore_as((name, spec), (volume, *part, from), *node, *ticket, at_ms)?;
+                self.restore_to_new_volume(
+                    (name, spec),
+                    (volume, *part, from),
+                    *node,
+                    *ticket,
+                    at_ms,
+                )?;
             }
             DataChange::RollBack { id, version, to, parts, ticket }
             | DataChange::RollBackSets { id, version, to, parts, ticket } => {
@@ -99,7 +105,7 @@ impl ApplyContext<'_> {
                     self.edit_part(&at.volume, at.part, |part| part.rolled_back = Some(*id));
                 }
                 if matches!(change, DataChange::RollBackSets { .. }) {
-                    self.link_rollbacks(parts)?;
+                    self.group_rollbacks(parts)?;
                 }
                 return Ok(reply);
             }
@@ -123,11 +129,11 @@ impl ApplyContext<'_> {
         change: &PartChange,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
-        let (volume, part) = self.part_at_epoch(at)?;
+        let (volume, part) = self.current_part(at)?;
         match change {
             PartChange::Convert { ticket } => {
                 if !volume.needs_conversion(part) || !part.is_settled() {
-                    return Err(part_not_now(at, "is not to be converted now"));
+                    return Err(part_precondition_error(at, "is not to be converted now"));
                 }
                 self.begin_transfer(&at.volume, at.part, part.home, *ticket, at_ms);
             }
@@ -135,7 +141,7 @@ impl ApplyContext<'_> {
                 self.place_secondary(at, *node, *leased, *ticket, at_ms)?;
             }
             PartChange::PlaceReplacement { node, ticket } => {
-                self.place_replacement(at, *node, *ticket, at_ms)?;
+                self.place_replacement_copy(at, *node, *ticket, at_ms)?;
             }
             PartChange::DropSecond => self.drop_secondary(at, at_ms)?,
             PartChange::Shipped { ticket, state, trouble, home_failed } => {
@@ -155,13 +161,13 @@ impl ApplyContext<'_> {
                 self.record_snapshots(at, kept, *for_room, at_ms);
             }
             PartChange::DropAside { number } => {
-                self.change_part(&at.volume, at.part, at_ms, |_, part| {
+                self.edit_part_and_prune(&at.volume, at.part, at_ms, |_, part| {
                     part.asides.retain(|aside| aside.number != *number);
                 });
             }
             PartChange::RemoveAside { number } => self.remove_aside(at, *number, at_ms)?,
             PartChange::BeginRun { run, after } => self.begin_backup_run(at, run, *after)?,
-            PartChange::RepositoryOpened { ticket } => self.repository_opened(at, *ticket)?,
+            PartChange::RepositoryOpened { ticket } => self.mark_repository_open(at, *ticket)?,
             PartChange::Restore { from, node, home_is_off, ticket } => {
                 self.begin_restore(at, from, (*node, *home_is_off), *ticket, at_ms)?;
             }
@@ -193,7 +199,7 @@ impl ApplyContext<'_> {
         }
         let mut settings = self.state.data_settings().clone();
         if let Some(target) = target.as_ref().filter(|target| **target != settings.backup_to) {
-            self.leave_backup_target(target)?;
+            self.reset_backup_history(target)?;
             settings.backup_to.clone_from(target);
             (settings.state_backup_at_ms, settings.state_backup_error) = (0, None);
         }
@@ -257,12 +263,12 @@ impl ApplyContext<'_> {
     }
 
     /// Returns the part, unless its epoch has changed since the command was proposed.
-    fn part_at_epoch(&self, at: &PartAt) -> Result<(&Volume, &Part), ApplyError> {
+    fn current_part(&self, at: &PartAt) -> Result<(&Volume, &Part), ApplyError> {
         let (volume, part) = self.existing_part(&at.volume, at.part)?;
         if part.epoch == at.epoch {
             Ok((volume, part))
         } else {
-            Err(part_not_now(at, "has changed meanwhile; try again"))
+            Err(part_precondition_error(at, "has changed meanwhile; try again"))
         }
     }
 
@@ -289,6 +295,6 @@ impl ApplyContext<'_> {
 }
 
 /// Returns a refusal whose message is the part's name followed by `problem`.
-fn part_not_now(at: &PartAt, problem: &str) -> ApplyError {
+fn part_precondition_error(at: &PartAt, problem: &str) -> ApplyError {
     ApplyError::NotNow(format!("{at} {problem}"))
 }

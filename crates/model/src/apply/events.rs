@@ -52,24 +52,24 @@ impl ApplyContext<'_> {
         let Some(old) = self.state.node(new.id) else {
             return self.record_object_event(EventKind::Node, &new.name, EventDetail::Joined);
         };
-        let state = match (old.state, new.state) {
+        let state_event = match (old.state, new.state) {
             (NodeState::Down, NodeState::Ready) => Some(EventDetail::Back),
             (NodeState::Down, _) => None,
             (_, NodeState::Down) => Some(EventDetail::Down { why: new.message.clone() }),
             _ => None,
         };
-        let health = match (old.description.unhealthy_reason(), new.description.unhealthy_reason())
-        {
-            (None, Some(reason)) => Some(EventDetail::Unhealthy { why: reason.into() }),
-            (Some(_), None) => Some(EventDetail::Healthy),
-            _ => None,
-        };
-        let spec = if old.spec.availability == new.spec.availability {
+        let health_event =
+            match (old.description.unhealthy_reason(), new.description.unhealthy_reason()) {
+                (None, Some(reason)) => Some(EventDetail::Unhealthy { why: reason.into() }),
+                (Some(_), None) => Some(EventDetail::Healthy),
+                _ => None,
+            };
+        let spec_event = if old.spec.availability == new.spec.availability {
             (old.spec != new.spec).then_some(EventDetail::Changed)
         } else {
             Some(EventDetail::Availability { to: new.spec.availability })
         };
-        for detail in [state, health, spec].into_iter().flatten() {
+        for detail in [state_event, health_event, spec_event].into_iter().flatten() {
             self.record_object_event(EventKind::Node, &new.name, detail);
         }
     }

@@ -12,7 +12,8 @@ use crate::service::Service;
 use crate::spec::{NodePort, ServiceMode, ServiceSpec};
 use crate::validate::{self, ValidationError};
 
-/// Maximum number of paused hosts. Their pause texts are sent to workers in a single message.
+/// Maximum number of paused hostnames. The texts that clients see for all paused hosts must fit in a single message to
+/// workers.
 const MAX_PAUSED_HOSTS: usize = 1_000;
 
 /// Returns whether a write to a service must be propagated to the workers that serve routes.
@@ -164,7 +165,8 @@ impl ApplyContext<'_> {
     /// Refuses a spec that publishes port 80 or 443 while any route exists.
     pub(super) fn check_ingress_ports(&self, spec: &ServiceSpec) -> Result<(), ApplyError> {
         let Some((route, owner)) = self.state.routes().next() else { return Ok(()) };
-        let requested = || spec.ports.iter().chain(&spec.task.host_ports).map(|port| port.port());
+        let requested =
+            || spec.ports.iter().chain(&spec.task.host_ports).map(|port| port.node_port());
         match ingress::PORTS
             .into_iter()
             .find(|port| requested().any(|used| used == NodePort::from(*port)))
@@ -178,7 +180,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    pub(super) fn remove_service_and_pauses(
+    pub(super) fn remove_service_and_unpause(
         &mut self,
         id: ServiceId,
         version: Option<u64>,
@@ -217,7 +219,7 @@ impl ApplyContext<'_> {
                 self.set_host_pause(host, message.as_deref())?
             }
             IngressChange::Hook { service, before, digest, at_ms } => {
-                self.set_hook(*service, before.as_deref(), digest.as_deref(), *at_ms)?;
+                self.set_deploy_hook(*service, before.as_deref(), digest.as_deref(), *at_ms)?;
             }
             IngressChange::Trouble { node, trouble } => {
                 self.existing_node(*node)?;
@@ -253,7 +255,7 @@ impl ApplyContext<'_> {
     }
 
     /// Sets or removes the key digest of the service's deploy hook, unless the stored digest differs from `before`.
-    fn set_hook(
+    fn set_deploy_hook(
         &mut self,
         id: ServiceId,
         before: Option<&str>,

@@ -52,9 +52,9 @@ impl ApplyContext<'_> {
     fn can_finish_job(&self, service: &Service, outcome: JobOutcome) -> bool {
         let ServiceMode::ReplicatedJob { completions, .. } = service.spec.mode else { return true };
         let is_finished = |task: &&Task| match outcome {
-            JobOutcome::Succeeded => is_completion(task, service),
+            JobOutcome::Succeeded => has_completed_slot(task, service),
             JobOutcome::Failed | JobOutcome::Unfinished => {
-                is_completion(task, service)
+                has_completed_slot(task, service)
                     || (task.reason == TaskReason::Exhausted && task.revision == service.revision)
             }
             JobOutcome::TimedOut => true,
@@ -109,7 +109,7 @@ impl ApplyContext<'_> {
             && service.run.outcome == JobOutcome::Succeeded;
         let is_finished = service.run.finished_at_ms != 0 && !allows_new_nodes;
         let mut capacity = JobCapacity {
-            is_closed: is_finished || revision != service.revision,
+            refuses_tasks: is_finished || revision != service.revision,
             completed_slots: BTreeSet::new(),
             active_slots: BTreeSet::new(),
             max_concurrent: None,
@@ -121,7 +121,7 @@ impl ApplyContext<'_> {
                 usize::try_from(max_concurrent).ok().filter(|limit| *limit > 0);
         }
         for task in self.state.tasks_of_service(service.id) {
-            if is_completion(task, service) {
+            if has_completed_slot(task, service) {
                 capacity.completed_slots.insert(task.slot);
             }
             // A terminated task that the planner has not handled yet keeps its slot reserved for the next attempt.
@@ -140,7 +140,7 @@ impl ApplyContext<'_> {
                 && self
                     .state
                     .tasks_of_slot(task.service, task.slot)
-                    .any(|other| is_completion(other, service))
+                    .any(|other| has_completed_slot(other, service))
         })
     }
 
@@ -234,10 +234,10 @@ impl ApplyContext<'_> {
     }
 
     /// Removes the jobs that a scheduled service has launched.
-    pub(super) fn remove_children(&mut self, parent: ServiceId) {
+    pub(super) fn remove_launched_jobs(&mut self, parent: ServiceId) {
         let children: Vec<ServiceId> = self
             .state
-            .children(parent)
+            .launched_jobs(parent)
             .filter(|service| !service.removed)
             .map(|service| service.id)
             .collect();
@@ -256,7 +256,7 @@ impl ApplyContext<'_> {
 
 /// Tracks the slots in which a job may create another task.
 pub(super) struct JobCapacity {
-    is_closed: bool,
+    refuses_tasks: bool,
     completed_slots: BTreeSet<u32>,
     active_slots: BTreeSet<u32>,
     max_concurrent: Option<usize>,
@@ -268,7 +268,7 @@ impl JobCapacity {
     pub fn reject_or_reserve(&mut self, new: &NewTask) -> bool {
         let is_full = !self.active_slots.contains(&new.slot)
             && self.max_concurrent.is_some_and(|limit| self.active_slots.len() >= limit);
-        if self.is_closed
+        if self.refuses_tasks
             || is_full
             || self.completed_slots.contains(&new.slot)
             || self.completions.is_some_and(|completions| new.slot > completions)
@@ -294,6 +294,6 @@ pub(super) fn check_scheduled_name(spec: &ServiceSpec) -> Result<(), ValidationE
 }
 
 /// Returns whether the task completed its slot in the current run.
-fn is_completion(task: &Task, service: &Service) -> bool {
+fn has_completed_slot(task: &Task, service: &Service) -> bool {
     task.status.state == ObservedState::Complete && task.revision == service.revision
 }

@@ -6,7 +6,7 @@ use crate::log_target::{self, LogTarget, LogTargetChange, LogTargetSpec, TARGETS
 use crate::secrets::{FileContent, FileKind};
 use crate::validate;
 
-const KIND: &str = "log target";
+const TARGET_KIND: &str = "log target";
 
 impl ApplyContext<'_> {
     pub(super) fn change_log_target(
@@ -18,7 +18,10 @@ impl ApplyContext<'_> {
             LogTargetChange::Create { name, spec } => self.create_log_target(name, spec, at_ms)?,
             LogTargetChange::Remove { name } => {
                 if !self.state.monitoring().log_targets.contains_key(name) {
-                    return Err(ApplyError::NotFound { kind: KIND.into(), id: name.clone() });
+                    return Err(ApplyError::NotFound {
+                        kind: TARGET_KIND.into(),
+                        id: name.clone(),
+                    });
                 }
                 self.state.edit_monitoring(|monitoring| monitoring.log_targets.remove(name));
             }
@@ -36,7 +39,7 @@ impl ApplyContext<'_> {
         let address = spec.check().map_err(ApplyError::Invalid)?;
         let targets = &self.state.monitoring().log_targets;
         if targets.contains_key(name) {
-            return Err(ApplyError::NameTaken { kind: KIND.into(), name: name.to_owned() });
+            return Err(ApplyError::NameTaken { kind: TARGET_KIND.into(), name: name.to_owned() });
         }
         if targets.len() >= TARGETS_MAX {
             let reason =
@@ -70,15 +73,17 @@ impl ApplyContext<'_> {
     }
 
     /// Returns the log and alert targets that read their headers from this file, formatted for error messages.
-    pub(super) fn targets_using(&self, kind: FileKind, name: &str) -> Vec<String> {
+    pub(super) fn targets_using_file(&self, kind: FileKind, name: &str) -> Vec<String> {
         let monitoring = self.state.monitoring();
         let logs = monitoring
             .log_targets
             .iter()
-            .map(|(target, entry)| (KIND, target, &entry.spec.header_secret));
+            .map(|(target, entry)| (TARGET_KIND, target, &entry.spec.header_secret));
         let alerts = monitoring.alerts.targets.iter();
         logs.chain(
-            alerts.map(|(target, entry)| (super::alerts::KIND, target, &entry.spec.header_secret)),
+            alerts.map(|(target, entry)| {
+                (super::alerts::TARGET_KIND, target, &entry.spec.header_secret)
+            }),
         )
         .filter(|(.., secret)| kind == FileKind::Secret && secret.as_deref() == Some(name))
         .map(|(kind, target, _)| format!("{kind} {target}"))

@@ -57,10 +57,11 @@ impl ApplyContext<'_> {
         self.edit_cluster(|cluster| cluster.lease_ms = lease_ms)
     }
 
-    /// Makes `manager` the only member of the group. Workers may hold endpoints that are newer than the recovered
-    /// state. This entry's index exceeds every index that they have seen, so using it as the endpoints version makes
-    /// them accept the recovered endpoints.
-    pub(super) fn recover(
+    /// Makes `manager` the only member of the group.
+    ///
+    /// Workers may hold endpoints that are newer than the recovered state, and they ignore older versions. The
+    /// endpoints version is therefore set to this entry's index, which exceeds every index that the workers have seen.
+    pub(super) fn recover_quorum(
         &mut self,
         version: u64,
         id: NodeId,

@@ -13,7 +13,7 @@ impl ApplyContext<'_> {
         let result: Result<ApplyReply, ApplyError> = match change {
             MonitoringChange::BeginEvents => Ok(ApplyReply::Done),
             MonitoringChange::LogTarget(change) => self.change_log_target(change, at_ms),
-            MonitoringChange::Scraping(change) => self.change_scraping(change, at_ms),
+            MonitoringChange::Scraping(change) => self.change_metrics_access(change, at_ms),
             MonitoringChange::Alerts(change) => self.change_alerts(change, at_ms),
         };
         let reply = result?;

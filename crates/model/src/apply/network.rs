@@ -57,9 +57,11 @@ impl ApplyContext<'_> {
         Ok(ApplyReply::Done)
     }
 
-    /// Decides the encryption of networks that do not specify it, as soon as a node is ready: they are encrypted if
-    /// every node has kernel support. Workers of older releases do not report their support. The default network waits
-    /// until they are upgraded, because no user requested it now and the decision is permanent.
+    /// Decides the encryption of networks that do not specify it, as soon as a node is ready. Such networks are
+    /// encrypted if every ready node has kernel support.
+    ///
+    /// Workers of older releases do not report their support. The decision is permanent, so for the default network,
+    /// which is created without a user's request, it is postponed until these workers are upgraded.
     fn decide_encryption(&mut self) {
         if self.state.networks().all(|network| network.encrypted().is_some()) {
             return;
@@ -80,15 +82,15 @@ impl ApplyContext<'_> {
         self.state.edit_networks(|networks| networks.resolve_encryption(encrypted, can_decide));
     }
 
-    /// Moves an unused address block from an idle node to `holder` if the network is nearly full, so that `holder` can
-    /// allocate one more address.
-    fn ensure_free_address(&mut self, name: &str, holder: BlockOwner) {
+    /// Moves an unused address block from an idle node to `new_owner` if the network is nearly full, so that
+    /// `new_owner` can allocate one more address.
+    fn ensure_free_address(&mut self, name: &str, new_owner: BlockOwner) {
         let network =
-            self.state.network_named(name).filter(|network| !network.can_allocate(holder));
+            self.state.network_named(name).filter(|network| !network.can_allocate(new_owner));
         let Some(network) = network else { return };
         let owners: BTreeSet<NodeId> = self.state.idle_block_owners(network).collect();
         let move_block = |networks: &mut NetworkTable| {
-            networks.move_block(name, holder, |node| owners.contains(&node))
+            networks.reassign_idle_block(name, new_owner, |node| owners.contains(&node))
         };
         if self.state.edit_networks(move_block) {
             self.state.tables.endpoints_version = self.index;
@@ -237,13 +239,13 @@ impl ApplyContext<'_> {
 
     /// Bumps the endpoints version after a DNS record changed, if any node has a router.
     pub(super) fn mark_dns_changed(&mut self) {
-        if self.state.has_routers() {
+        if self.state.has_node_address_blocks() {
             self.state.tables.endpoints_version = self.index;
         }
     }
 
-    /// Allocates addresses for a task that was just assigned to a node. A task without an address uses the node's local
-    /// bridge. That happens on workers of older releases, and when a million addresses are in use.
+    /// Allocates addresses for a task that was just assigned to a node. A task gets no address on a worker of an older
+    /// release, or when the pool of a million addresses is exhausted. It then uses the node's local bridge.
     pub(super) fn assign_task_addresses(&mut self, id: TaskId, node: NodeId) {
         let has_router = Node::has_router;
         if self.state.network_pool().is_none() || !self.state.node(node).is_some_and(has_router) {
@@ -279,7 +281,7 @@ impl ApplyContext<'_> {
         let (id, node) = (task.id, task.node);
         if self.has_address(task) {
             self.state.edit_networks(|networks| networks.release_task_ips(id, node));
-            if node.is_some_and(|node| self.state.is_down(node)) {
+            if node.is_some_and(|node| self.state.is_node_down(node)) {
                 // A down node stays in the workers' network configuration until its last task has terminated.
                 self.state.tables.endpoints_version = self.index;
             }
@@ -288,7 +290,7 @@ impl ApplyContext<'_> {
 
     /// Releases the address blocks of a removed node.
     pub(super) fn release_node_addresses(&mut self, node: NodeId) {
-        if self.state.holds_addresses(node) {
+        if self.state.owns_address_block(node) {
             self.state.edit_networks(|networks| networks.release_node_blocks(node));
             self.state.tables.endpoints_version = self.index;
         }

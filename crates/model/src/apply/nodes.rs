@@ -39,7 +39,7 @@ impl ApplyContext<'_> {
         Ok(ApplyReply::Node { id, version: self.index })
     }
 
-    pub(super) fn node_ready(
+    pub(super) fn mark_node_ready(
         &mut self,
         id: NodeId,
         description: &NodeDescription,
@@ -50,7 +50,8 @@ impl ApplyContext<'_> {
         if description.boot < node.description.boot {
             return Ok(ApplyReply::Node { id, version: node.version });
         }
-        // Tasks on a node that is not ready are not endpoints.
+        // Only tasks on a ready node are endpoints, so becoming ready changes the endpoints, as does a new address or
+        // key.
         let affects_endpoints = node.state != NodeState::Ready
             || (&node.description.address, node.description.mesh_port)
                 != (&description.address, description.mesh_port)
@@ -64,7 +65,7 @@ impl ApplyContext<'_> {
         }
         node.description = description.clone();
         self.write_node(node);
-        if affects_endpoints && (self.has_backends(id) || self.state.holds_addresses(id)) {
+        if affects_endpoints && (self.has_backends(id) || self.state.owns_address_block(id)) {
             self.state.tables.endpoints_version = self.index;
         }
         Ok(ApplyReply::Node { id, version: self.index })
@@ -116,8 +117,8 @@ impl ApplyContext<'_> {
         self.state.remove_node(id);
         self.set_ingress_error(id, None);
         self.release_node_addresses(id);
-        self.state.forget_volumes_of(id);
-        self.forget_parts_on(id, at_ms);
+        self.state.remove_plain_parts_on(id);
+        self.detach_node_from_parts(id, at_ms);
         self.revoke_node(id);
         Ok(ApplyReply::Done)
     }

@@ -69,7 +69,7 @@ impl ApplyContext<'_> {
             PlanStep::RemoveJob { service, started_at_ms, finished_at_ms } => {
                 single(self.remove_job_if_unchanged(*service, *started_at_ms, *finished_at_ms))
             }
-            PlanStep::BindVolumes { task } => single(self.bind_volumes(*task)),
+            PlanStep::BindVolumes { task } => single(self.bind_legacy_volumes(*task)),
             PlanStep::SetBackLaunches { parent, last_launch_ms, date_ms } => {
                 single(self.rewind_schedule(at_ms, *parent, *last_launch_ms, *date_ms))
             }
@@ -90,7 +90,7 @@ impl ApplyContext<'_> {
         at_ms: u64,
         service: ServiceId,
         revision: u32,
-        base: TaskId,
+        first_id: TaskId,
         tasks: &[NewTask],
     ) -> u32 {
         let current = self
@@ -112,8 +112,8 @@ impl ApplyContext<'_> {
         let mut highest_slot = self.state.highest_slot(service);
         let mut accepted = 0;
         for (ordinal, new) in (0u64..).zip(tasks) {
-            let id = TaskId(base.0.wrapping_add(ordinal));
-            let lacks_partner = new.beside.is_some_and(|beside| {
+            let id = TaskId(first_id.0.wrapping_add(ordinal));
+            let lacks_old_task = new.beside.is_some_and(|beside| {
                 self.state.task(beside).is_none_or(|task| {
                     !task.fills_slot() || (task.service, task.slot) != (service, new.slot)
                 })
@@ -128,7 +128,7 @@ impl ApplyContext<'_> {
             }
             let is_desired = matches!(new.desired, DesiredState::Ready | DesiredState::Running);
             let is_duplicate = (filled || alive) && !is(Mutant::DoublePlacement);
-            if is_duplicate || lacks_partner || !is_desired || self.state.task(id).is_some() {
+            if is_duplicate || lacks_old_task || !is_desired || self.state.task(id).is_some() {
                 continue;
             }
             // The plan may be for an earlier service that had the same id but another mode.
@@ -150,12 +150,12 @@ impl ApplyContext<'_> {
                 desired: new.desired,
                 reason: new.reason.clone(),
                 restarts: new.restarts,
-                withdrawn: 0,
+                withdrawn_index: 0,
                 status: TaskStatus::new(ObservedState::Pending, at_ms),
                 extras: Sparse::new(TaskExtras {
                     not_before_ms: new.not_before_ms,
-                    target: new.target,
-                    beside: new.beside,
+                    pinned_node: new.target,
+                    overlaps_with: new.beside,
                     generic: Vec::new(),
                 }),
             });
@@ -184,7 +184,7 @@ impl ApplyContext<'_> {
         let mut owners = SlotOwners::default();
         if tasks.iter().any(|task| task.target.is_some()) {
             for task in self.state.tasks_of_service(service) {
-                if let Some(target) = task.extras.target {
+                if let Some(target) = task.extras.pinned_node {
                     owners.slot_by_node.insert(target, task.slot);
                     owners.node_by_slot.insert(task.slot, target);
                 }
@@ -208,7 +208,7 @@ impl ApplyContext<'_> {
         task.status.state = ObservedState::Assigned;
         task.status.at_ms = at_ms;
         task.status.details.edit(|details| details.set_message(None, StatusConditions::NONE));
-        self.record_placed(&task, node);
+        self.record_if_task_moved(&task, node);
         self.write_task(task);
         self.assign_task_addresses(id, node);
         self.attach_parts(id, node);
@@ -221,7 +221,7 @@ impl ApplyContext<'_> {
             return false;
         }
         if desired == DesiredState::Running
-            && (self.is_slot_blocked(task.service, task.slot, id, task.extras.beside)
+            && (self.is_slot_blocked(task.service, task.slot, id, task.extras.overlaps_with)
                 || self.is_slot_completed(task))
         {
             return false;
@@ -288,13 +288,13 @@ impl ApplyContext<'_> {
         node.message = message.clone();
         self.write_node(node);
         // The node's tasks are no longer endpoints. The planner decides whether to replace them.
-        if self.has_backends(id) || self.state.holds_addresses(id) {
+        if self.has_backends(id) || self.state.owns_address_block(id) {
             self.state.tables.endpoints_version = self.index;
         }
         true
     }
 
-    fn bind_volumes(&mut self, id: TaskId) -> bool {
+    fn bind_legacy_volumes(&mut self, id: TaskId) -> bool {
         let Some(task) = self.state.task(id) else { return false };
         let parts: Vec<_> = self.state.unbound_parts(task).collect();
         let Some(node) = task.node.filter(|_| !parts.is_empty()) else { return false };
@@ -318,7 +318,7 @@ impl ApplyContext<'_> {
 
 /// Returns whether `task` may still be running and must not overlap with task `id` of the same slot.
 fn blocks_start(task: &Task, id: TaskId, beside: Option<TaskId>) -> bool {
-    let is_pair = task.extras.beside == Some(id) || beside == Some(task.id);
+    let is_pair = task.extras.overlaps_with == Some(id) || beside == Some(task.id);
     task.id != id && !is_pair && task.holds_resources()
 }
 

@@ -83,7 +83,7 @@ impl ApplyContext<'_> {
                 let problem = format!("`{name}` and `{}` would wait for each other", spec.name);
                 return Err(invalid(field, problem));
             }
-            let queued = self.state.queued(name);
+            let queued = self.state.queued_change(name);
             if queued.is_none() && self.state.service_named(name).is_none() {
                 return Err(ApplyError::NotFound { kind: "service".into(), id: name.clone() });
             }
@@ -104,7 +104,7 @@ impl ApplyContext<'_> {
             if name == other {
                 return true;
             }
-            let queued = self.state.queued(name).filter(|queued| queued.is_waiting());
+            let queued = self.state.queued_change(name).filter(|queued| queued.is_waiting());
             let after = queued.into_iter().flat_map(|queued| &queued.after);
             pending
                 .extend(after.map(|next| next.service.as_str()).filter(|next| seen.insert(*next)));
@@ -112,14 +112,14 @@ impl ApplyContext<'_> {
         false
     }
 
-    /// Refuses a change if the queued change waits for a newer write of the same dependency. The later of two
-    /// concurrent deploys therefore wins.
+    /// Refuses a new change if the service's queued change already waits for a newer write of the same dependency. The
+    /// queued change then belongs to the later of two concurrent deploys, which must win.
     fn check_not_superseded(
         &self,
         name: &str,
         after: &[ServiceDependency],
     ) -> Result<(), ApplyError> {
-        let waiting = self.state.queued(name).filter(|queued| queued.is_waiting());
+        let waiting = self.state.queued_change(name).filter(|queued| queued.is_waiting());
         for existing in waiting.into_iter().flat_map(|queued| &queued.after) {
             let is_older = |new: &&ServiceDependency| {
                 new.service == existing.service && new.since < existing.since
@@ -137,7 +137,7 @@ impl ApplyContext<'_> {
     }
 
     fn ensure_queue_capacity(&mut self, name: &str) -> Result<(), ApplyError> {
-        if self.state.queued(name).is_some() || self.state.queue().count() < QUEUED_MAX {
+        if self.state.queued_change(name).is_some() || self.state.queue().count() < QUEUED_MAX {
             return Ok(());
         }
         let failed = self.state.queue().filter(|queued| !queued.is_waiting());
@@ -153,10 +153,11 @@ impl ApplyContext<'_> {
 
     /// Removes changes from the queue. Other queued changes that require a removed change are marked as failed, because
     /// they would otherwise mistake the old version of that service for the new version.
-    pub(super) fn withdraw_changes(&mut self, changes: &[(String, u64)]) -> ApplyReply {
+    pub(super) fn withdraw_queued_changes(&mut self, changes: &[(String, u64)]) -> ApplyReply {
         let mut withdrawn = BTreeSet::new();
         for (name, version) in changes {
-            if let Some(queued) = self.state.queued(name).filter(|entry| entry.version == *version)
+            if let Some(queued) =
+                self.state.queued_change(name).filter(|entry| entry.version == *version)
             {
                 let spec = queued.change.spec().clone();
                 self.record_queue_event(&spec, "the queued change was withdrawn");
@@ -164,14 +165,14 @@ impl ApplyContext<'_> {
                 withdrawn.insert(name.as_str());
             }
         }
-        let to_orphan = |queued: &QueuedChange| {
+        let to_failure = |queued: &QueuedChange| {
             let mut required = queued.after.iter().filter(|dependency| dependency.is_required);
             let lost = required.find(|dependency| withdrawn.contains(&*dependency.service))?;
             let reason = format!("the change of {} was withdrawn", lost.service);
             Some((queued.name().to_owned(), queued.version, reason))
         };
-        let orphans: Vec<_> = self.state.queue().filter_map(to_orphan).collect();
-        for (name, version, reason) in orphans {
+        let dependents: Vec<_> = self.state.queue().filter_map(to_failure).collect();
+        for (name, version, reason) in dependents {
             self.fail_queued_change(&name, version, &reason.into());
         }
         let accepted = saturating_u32(withdrawn.len());
@@ -241,7 +242,7 @@ impl ApplyContext<'_> {
     }
 
     fn waiting_change(&self, name: &str, version: u64) -> Option<QueuedChange> {
-        let queued = self.state.queued(name)?;
+        let queued = self.state.queued_change(name)?;
         (queued.version == version && queued.is_waiting()).then(|| queued.clone())
     }
 }

@@ -7,7 +7,8 @@ use crate::command::{ApplyError, ApplyReply};
 use crate::registry::{self, LOGINS_MAX, LoginCredentials, StoredLogin};
 
 impl ApplyContext<'_> {
-    pub(super) fn set_login(
+    /// Stores the credentials for `scope`, which is a registry or a path within it. `None` removes them.
+    pub(super) fn set_registry_login(
         &mut self,
         scope: &str,
         credentials: Option<&LoginCredentials>,

@@ -65,7 +65,7 @@ impl ApplyContext<'_> {
     ) -> Result<ApplyReply, ApplyError> {
         let mut service = self.existing_service(id)?.clone();
         let name = service.spec.name.clone();
-        let canaries = service.canaries();
+        let canaries = service.canary_count();
         let not_now = |problem: &str| ApplyError::NotNow(format!("service `{name}` {problem}"));
         let Some(rollout) = service.rollout.as_mut().filter(|rollout| !rollout.state.is_over())
         else {
@@ -208,7 +208,8 @@ impl ApplyContext<'_> {
     ) {
         let unfinished = service.rollout.as_ref().filter(|rollout| !rollout.state.is_over());
         let from = match kind {
-            // The source of a rollback is a failed revision, so it must not become the rollback target.
+            // If an update is unfinished, its source stays the rollback target. The source of an unfinished rollback is
+            // the revision that failed, so the current revision is used instead.
             RolloutKind::Update => match unfinished {
                 Some(Rollout { kind: RolloutKind::Update, from, .. }) => *from,
                 Some(_) | None => service.revision,
@@ -241,8 +242,8 @@ impl ApplyContext<'_> {
             total,
             failures: 0,
             done: 0,
-            // The leader sets this when it first sees the rollout, because its clock may differ from that of the
-            // manager that received the request.
+            // The leader sets this time when it first sees the rollout. `at_ms` comes from the manager that received
+            // the request, whose clock may differ from the leader's.
             progress_at_ms: 0,
             promoted: false,
             message: if total == 0 { "no task had to move".into() } else { message.into() },
@@ -252,13 +253,13 @@ impl ApplyContext<'_> {
     /// Returns the number of slots whose task must be replaced.
     fn count_outdated_slots(&self, service: &Service) -> u32 {
         let tasks: Vec<&Task> = self.state.tasks_of_service(service.id).collect();
-        let is_outdated = |history: &&[&Task]| {
+        let is_outdated = |slot_tasks: &&[&Task]| {
             let desired: Vec<&Task> =
-                history.iter().copied().filter(|task| task.should_run()).collect();
+                slot_tasks.iter().copied().filter(|task| task.should_run()).collect();
             if desired.is_empty() {
                 // A slot that exhausted its restart attempts under another revision is retried with the new revision.
                 let is_exhausted = |task: &&&Task| task.reason == TaskReason::Exhausted;
-                return history
+                return slot_tasks
                     .iter()
                     .any(|task| is_exhausted(&task) && !service.is_current(task.revision));
             }
@@ -268,7 +269,7 @@ impl ApplyContext<'_> {
             let is_successor = |task: &Task| {
                 desired
                     .iter()
-                    .any(|other| is_relevant(other) && task.extras.beside == Some(other.id))
+                    .any(|other| is_relevant(other) && task.extras.overlaps_with == Some(other.id))
             };
             desired.iter().any(|task| {
                 is_relevant(task) && !is_successor(task) && self.state.is_outdated(service, task)

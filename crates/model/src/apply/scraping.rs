@@ -9,7 +9,7 @@ use crate::scrape::{
 use crate::validate::ValidationError;
 
 impl ApplyContext<'_> {
-    pub(super) fn change_scraping(
+    pub(super) fn change_metrics_access(
         &mut self,
         change: &ScrapingChange,
         at_ms: u64,
@@ -73,8 +73,8 @@ fn new_token(sha256: &str, at_ms: u64) -> Result<ScrapeToken, ApplyError> {
     Ok(ScrapeToken { sha256: sha256.to_owned(), created_at_ms: at_ms, ends_at_ms: None })
 }
 
-/// Limits the remaining lifetime of previous tokens to `grace_ms`. No lifetime is extended, and no valid token is
-/// evicted to stay within the limit, because a Prometheus server may still use it.
+/// Limits the remaining lifetime of previous tokens to `grace_ms`, and never extends a lifetime. Fails if too many
+/// previous tokens remain valid, instead of evicting a token that a Prometheus server may still use.
 fn with_grace_period(
     mut access: ScrapeAccess,
     grace_ms: u64,

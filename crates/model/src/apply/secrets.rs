@@ -54,7 +54,7 @@ impl ApplyContext<'_> {
             return Ok(ApplyReply::Done);
         }
         self.check_content(kind, current.template, content)?;
-        if !self.targets_using(kind, name).is_empty() {
+        if !self.targets_using_file(kind, name).is_empty() {
             check_headers("content", name, content)?;
         }
         let mut file = self.existing_file(kind, name)?.clone();
@@ -91,10 +91,10 @@ impl ApplyContext<'_> {
     }
 
     fn update_followers(&mut self, file: &StoredFile, at_ms: u64) {
-        let needs_update = |file_use: &FileReference| {
-            file_use.file == file.id
-                && !file_use.pinned
-                && file_use.version != file.newest_version()
+        let needs_update = |reference: &FileReference| {
+            reference.file == file.id
+                && !reference.pinned
+                && reference.version != file.newest_version()
         };
         let followers: Vec<(ServiceId, u64, ServiceSpec)> = self
             .state
@@ -102,14 +102,14 @@ impl ApplyContext<'_> {
             .filter(|service| !service.removed && service.parent.is_none())
             // A one-off job is not run again. A scheduled job gets the new version at its next run.
             .filter(|service| !service.spec.mode.is_job() || service.spec.job.schedule.is_some())
-            .filter(|service| file_uses(&service.spec).iter().any(needs_update))
+            .filter(|service| file_references(&service.spec).iter().any(needs_update))
             .map(|service| (service.id, service.version, (*service.spec).clone()))
             .collect();
         let bump_versions = |spec: &mut ServiceSpec| {
             let files = spec.task.container.options.files.iter_mut();
             files
-                .filter(|file_use| needs_update(file_use))
-                .for_each(|file_use| file_use.version = file.newest_version());
+                .filter(|reference| needs_update(reference))
+                .for_each(|reference| reference.version = file.newest_version());
         };
         // Queued changes are updated too. Otherwise they would restore the old version when they are applied.
         let is_follower = |queued: &&QueuedChange| {
@@ -117,7 +117,7 @@ impl ApplyContext<'_> {
             let is_same_run =
                 |base: &Arc<ServiceSpec>| spec.mode.is_job() && base.task == spec.task;
             queued.is_waiting()
-                && file_uses(spec).iter().any(needs_update)
+                && file_references(spec).iter().any(needs_update)
                 && !queued.base.as_ref().is_some_and(is_same_run)
         };
         let waiting: Vec<QueuedChange> = self.state.queue().filter(is_follower).cloned().collect();
@@ -154,12 +154,14 @@ impl ApplyContext<'_> {
                 revisions.into_iter().flatten().filter_map(|revision| service.task_spec(revision));
             !service.removed
                 && specs.any(|spec| {
-                    spec.container.options.files.iter().any(|file_use| file_use.file == id)
+                    spec.container.options.files.iter().any(|reference| reference.file == id)
                 })
         };
         let will_use_file = |queued: &&QueuedChange| {
             queued.is_waiting()
-                && file_uses(queued.change.spec()).iter().any(|file_use| file_use.file == id)
+                && file_references(queued.change.spec())
+                    .iter()
+                    .any(|reference| reference.file == id)
         };
         let users = self
             .state
@@ -172,7 +174,7 @@ impl ApplyContext<'_> {
         if kind == FileKind::Secret && self.state.data_settings().backup_credentials == name {
             users.push("the cluster's backups");
         }
-        let targets = self.targets_using(kind, name);
+        let targets = self.targets_using_file(kind, name);
         users.extend(targets.iter().map(String::as_str));
         if kind == FileKind::Secret && self.state.monitoring().alerts.mail.login == name {
             users.push("the cluster's mail server");
@@ -190,7 +192,7 @@ impl ApplyContext<'_> {
 
     /// Deletes a leaked or obsolete version. A version that the current spec of a service uses is kept even with
     /// `force`.
-    pub(super) fn remove_version(
+    pub(super) fn remove_file_version(
         &mut self,
         kind: FileKind,
         name: &str,
@@ -207,9 +209,10 @@ impl ApplyContext<'_> {
                 format!("{} `{id}` is the newest version; store another one first", kind.name());
             return Err(ApplyError::NotNow(reason));
         }
-        let uses_version = |file_use: &FileReference| file_use.key() == (file.id, version);
+        let uses_version =
+            |reference: &FileReference| reference.content_key() == (file.id, version);
         let uses_now = |service: &&Service| {
-            !service.removed && file_uses(&service.spec).iter().any(uses_version)
+            !service.removed && file_references(&service.spec).iter().any(uses_version)
         };
         let has_in_history = |service: &&Service| {
             let mut tasks = service.revisions.values().map(|revision| &revision.task);
@@ -236,34 +239,34 @@ impl ApplyContext<'_> {
         &self,
         spec: &Arc<ServiceSpec>,
     ) -> Result<Arc<ServiceSpec>, ApplyError> {
-        if file_uses(spec).is_empty() {
+        if file_references(spec).is_empty() {
             return Ok(spec.clone());
         }
         let mut spec = (**spec).clone();
-        for file_use in &mut spec.task.container.options.files {
-            let file = self.existing_file(file_use.kind, &file_use.name)?;
-            if file_use.version == 0 {
-                file_use.version = file.newest_version();
+        for reference in &mut spec.task.container.options.files {
+            let file = self.existing_file(reference.kind, &reference.name)?;
+            if reference.version == 0 {
+                reference.version = file.newest_version();
             }
-            let is_recreated = file_use.file != 0 && file_use.file != file.id;
-            if is_recreated || !file.contents.contains_key(&file_use.version) {
-                let id = format!("{}@{}", file_use.name, file_use.version);
-                return Err(ApplyError::NotFound { kind: file_use.kind.name().into(), id });
+            let is_recreated = reference.file != 0 && reference.file != file.id;
+            if is_recreated || !file.contents.contains_key(&reference.version) {
+                let id = format!("{}@{}", reference.name, reference.version);
+                return Err(ApplyError::NotFound { kind: reference.kind.name().into(), id });
             }
-            file_use.file = file.id;
+            reference.file = file.id;
         }
         let container = &spec.task.container;
-        for (index, file_use) in container.options.files.iter().enumerate() {
-            let file = self.existing_file(file_use.kind, &file_use.name)?;
-            if file.template && file_use.writable {
-                let problem = format!("{}: a template can only be read", file_use.name);
+        for (index, reference) in container.options.files.iter().enumerate() {
+            let file = self.existing_file(reference.kind, &reference.name)?;
+            if file.template && reference.writable {
+                let problem = format!("{}: a template can only be read", reference.name);
                 return Err(invalid(&format!("options.files[{index}].writable"), problem));
             }
-            if let Some(content) = file.contents.get(&file_use.version).filter(|_| file.template) {
+            if let Some(content) = file.contents.get(&reference.version).filter(|_| file.template) {
                 let result = template::check_references(content.expose(), container);
                 let field = format!("options.files[{index}]");
                 result
-                    .map_err(|problem| invalid(&field, format!("{}: {problem}", file_use.name)))?;
+                    .map_err(|problem| invalid(&field, format!("{}: {problem}", reference.name)))?;
             }
         }
         Ok(Arc::new(spec))
@@ -304,8 +307,8 @@ impl ApplyContext<'_> {
     fn unused_versions(&self) -> Vec<(FileKind, String, u32)> {
         let queued = LazyCell::new(|| {
             let waiting = self.state.queue().filter(|queued| queued.is_waiting());
-            let files = waiting.flat_map(|queued| file_uses(queued.change.spec()));
-            files.map(FileReference::key).collect::<BTreeSet<_>>()
+            let files = waiting.flat_map(|queued| file_references(queued.change.spec()));
+            files.map(FileReference::content_key).collect::<BTreeSet<_>>()
         });
         let unused = self.state.unreferenced_versions().filter(|(key, ..)| !queued.contains(key));
         unused.map(|((_, version), name, kind)| (*kind, name.clone(), *version)).collect()
@@ -324,6 +327,6 @@ fn invalid(field: &str, problem: String) -> ApplyError {
     ApplyError::Invalid(ValidationError { field: field.to_owned(), problem })
 }
 
-fn file_uses(spec: &ServiceSpec) -> &[FileReference] {
+fn file_references(spec: &ServiceSpec) -> &[FileReference] {
     &spec.task.container.options.files
 }

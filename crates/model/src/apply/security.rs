@@ -34,10 +34,10 @@ impl ApplyContext<'_> {
             SecurityCommand::RotateCa(new) => self.rotate_ca(new),
             SecurityCommand::ForceCa => self.edit_rotation(|rotation| rotation.force = true),
             SecurityCommand::ConfirmCa { node, started_at_ms, phase } => {
-                self.confirm_ca(*node, *started_at_ms, *phase)
+                self.confirm_ca_phase(*node, *started_at_ms, *phase)
             }
             SecurityCommand::AdvanceCa { started_at_ms, phase, at_ms } => {
-                self.advance_ca(*started_at_ms, *phase, *at_ms)
+                self.advance_ca_rotation(*started_at_ms, *phase, *at_ms)
             }
         }
     }
@@ -81,7 +81,7 @@ impl ApplyContext<'_> {
     }
 
     fn rotate_ca(&mut self, new: &NewCa) -> Result<ApplyReply, ApplyError> {
-        if self.state.rotation().is_some() {
+        if self.state.ca_rotation().is_some() {
             return Err(ApplyError::CaNotNow("a change of the CA is under way".into()));
         }
         let replaced = self.state.cluster().map(|cluster| cluster.ca_certificate.clone());
@@ -112,13 +112,13 @@ impl ApplyContext<'_> {
         })
     }
 
-    fn confirm_ca(
+    fn confirm_ca_phase(
         &mut self,
         node: NodeId,
         started_at_ms: u64,
         phase: CaPhase,
     ) -> Result<ApplyReply, ApplyError> {
-        let is_applicable = self.state.rotation().is_some_and(|rotation| {
+        let is_applicable = self.state.ca_rotation().is_some_and(|rotation| {
             rotation.started_at_ms == started_at_ms
                 && phase <= rotation.phase
                 && rotation.confirmed.get(&node).is_none_or(|confirmed| *confirmed < phase)
@@ -131,14 +131,14 @@ impl ApplyContext<'_> {
         })
     }
 
-    fn advance_ca(
+    fn advance_ca_rotation(
         &mut self,
         started_at_ms: u64,
         phase: CaPhase,
         at_ms: u64,
     ) -> Result<ApplyReply, ApplyError> {
         let stale = || ApplyError::CaNotNow("the change of the CA is elsewhere by now".into());
-        let rotation = self.state.rotation().ok_or_else(stale)?;
+        let rotation = self.state.ca_rotation().ok_or_else(stale)?;
         if rotation.started_at_ms != started_at_ms || rotation.phase != phase {
             return Err(stale());
         }
@@ -201,7 +201,7 @@ impl State {
         self.tables.security.as_deref()
     }
 
-    pub fn rotation(&self) -> Option<&CaRotation> {
+    pub fn ca_rotation(&self) -> Option<&CaRotation> {
         self.security()?.rotation.as_ref()
     }
 
@@ -214,7 +214,7 @@ impl State {
     /// Returns the PEM bundle of all trusted CAs, with the signing CA first.
     pub fn trusted_cas(&self) -> String {
         let Some(cluster) = self.cluster() else { return String::new() };
-        match self.rotation() {
+        match self.ca_rotation() {
             Some(rotation) if rotation.phase == CaPhase::Reissue => {
                 format!("{}{}", cluster.ca_certificate, rotation.old_certificate)
             }
@@ -234,7 +234,7 @@ impl State {
 
     /// Returns the members that have not confirmed the current phase of the CA rotation.
     pub fn ca_unconfirmed_members(&self) -> impl Iterator<Item = NodeId> {
-        let rotation = self.rotation();
+        let rotation = self.ca_rotation();
         let managers = self.cluster().into_iter().flat_map(|cluster| cluster.managers.keys());
         let members = managers.copied().chain(self.nodes().map(|node| node.id));
         members.filter(move |id| {
@@ -247,7 +247,7 @@ impl State {
     /// own once they learn of that phase.
     pub fn ca_rotation_blockers(&self) -> impl Iterator<Item = NodeId> {
         let (phase, force) = self
-            .rotation()
+            .ca_rotation()
             .map_or((CaPhase::Retire, false), |rotation| (rotation.phase, rotation.force));
         self.ca_unconfirmed_members().filter(move |id| {
             let ready = self.node(*id).is_some_and(|node| node.state == NodeState::Ready);

@@ -232,6 +232,7 @@ impl ApplyContext<'_> {
             Some(version) => self.service_at_version(id, version)?,
             None => self.existing_service(id)?.clone(),
         };
+        // The automatic removal of a job that a schedule launched is routine, and gets no event.
         if service.parent.is_none() || !self.user.is_empty() {
             self.record_service_event(&service, EventKind::Service, EventDetail::Removed);
         }
@@ -255,7 +256,7 @@ impl ApplyContext<'_> {
             self.write_service(service);
         }
         if scheduled {
-            self.remove_children(id);
+            self.remove_launched_jobs(id);
         }
         Ok(ApplyReply::Done)
     }
@@ -279,7 +280,7 @@ impl ApplyContext<'_> {
             let attachments = service.spec.task.container.options.networks.clone();
             (service.stack_name().map(str::to_owned), service.removed, attachments)
         };
-        let changes_dns = self.state.has_routers()
+        let changes_dns = self.state.has_node_address_blocks()
             && old.is_some_and(|old| dns_identity(old) != dns_identity(&service));
         let changes_routing = old.is_some_and(|old| has_routing_changed(old, &service));
         if changes_dns || changes_routing || old.map(ports).unwrap_or_default() != ports(&service) {
@@ -291,7 +292,7 @@ impl ApplyContext<'_> {
     }
 
     /// Allocates the published ports of a spec. A fixed port is granted unless another service has it. A dynamic port
-    /// keeps the number that this service had for the same target, or else gets the lowest free number.
+    /// keeps the number that this service had for the same container port, or else gets the lowest free number.
     fn allocate_ports(
         &self,
         id: ServiceId,
@@ -308,14 +309,14 @@ impl ApplyContext<'_> {
         };
         // Published ports are opened on every worker, so they conflict with the host ports of any task.
         let host_owner = |port: NodePort| self.state.host_port_owner(port, id);
-        for port in spec.task.host_ports.iter().map(|port| port.port()) {
+        for port in spec.task.host_ports.iter().map(|port| port.node_port()) {
             if let Some(owner) = mesh_owner(port) {
                 return Err(taken_by(port, owner));
             }
         }
         let mut ports: Vec<PortSpec> = Vec::with_capacity(spec.ports.len());
         for requested in spec.ports.iter().filter(|port| port.published != 0) {
-            let port = requested.port();
+            let port = requested.node_port();
             if let Some(owner) = host_owner(port).or_else(|| mesh_owner(port)) {
                 return Err(taken_by(port, owner));
             }
@@ -326,8 +327,8 @@ impl ApplyContext<'_> {
         for requested in spec.ports.iter().filter(|port| port.published == 0) {
             let with_number = |published: u16| PortSpec { published, ..*requested };
             let is_free = |published: &u16| {
-                let port = with_number(*published).port();
-                !ports.iter().any(|taken| taken.port() == port)
+                let port = with_number(*published).node_port();
+                !ports.iter().any(|taken| taken.node_port() == port)
                     && host_owner(port).is_none()
                     && mesh_owner(port).is_none()
             };

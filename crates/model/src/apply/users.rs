@@ -19,7 +19,8 @@ impl ApplyContext<'_> {
             UserChange::ReplaceShared { id, at_ms } => {
                 let shared = SharedAdmin { id: *id, since_ms: *at_ms };
                 self.state.edit_users(self.index, |users| users.shared = Some(shared));
-                // Managers must rewrite their files with the shared certificate.
+                // Each manager keeps the shared certificate in a file, and rewrites that file when the trust version
+                // changes.
                 self.mark_trust_changed();
                 Ok(ApplyReply::Done)
             }
@@ -108,17 +109,17 @@ mod tests {
         apply(state, index, &Command::ChangeUsers(change)).reply
     }
 
-    fn admits(state: &State, user: Option<&str>, id: u64) -> bool {
+    fn is_admin(state: &State, user: Option<&str>, id: u64) -> bool {
         state.is_valid_admin(user, &NodeId(id).to_string())
     }
 
     #[test]
     fn certificate_is_valid_while_its_user_exists() {
         let mut state = bootstrapped();
-        assert!(!admits(&state, Some("anna"), 7), "the user does not exist yet");
+        assert!(!is_admin(&state, Some("anna"), 7), "the user does not exist yet");
         change(&mut state, 10, create("anna", 7)).unwrap();
-        assert!(admits(&state, Some("anna"), 7));
-        assert!(!admits(&state, Some("anna"), 8) && !admits(&state, Some("ben"), 7));
+        assert!(is_admin(&state, Some("anna"), 7));
+        assert!(!is_admin(&state, Some("anna"), 8) && !is_admin(&state, Some("ben"), 7));
         let taken = change(&mut state, 11, create("anna", 8)).unwrap_err();
         assert!(matches!(taken, ApplyError::NameTaken { .. }), "{taken}");
 
@@ -127,12 +128,12 @@ mod tests {
         assert_eq!(state.user("anna").unwrap().not_after, 200);
         let revoke = || UserChange::Revoke { name: "anna".into() };
         change(&mut state, 13, revoke()).unwrap();
-        assert_eq!((admits(&state, Some("anna"), 7), state.users_version()), (false, 13));
+        assert_eq!((is_admin(&state, Some("anna"), 7), state.users_version()), (false, 13));
         assert!(change(&mut state, 14, revoke()).is_err());
 
         // A new user with the same name does not make the old certificates valid again.
         change(&mut state, 15, create("anna", 9)).unwrap();
-        assert!(!admits(&state, Some("anna"), 7) && admits(&state, Some("anna"), 9));
+        assert!(!is_admin(&state, Some("anna"), 7) && is_admin(&state, Some("anna"), 9));
         assert!(
             change(&mut state, 16, renew(7)).is_err(),
             "the user was revoked during the renewal"
@@ -142,11 +143,11 @@ mod tests {
     #[test]
     fn shared_certificates_are_valid_until_replaced() {
         let mut state = bootstrapped();
-        assert!(admits(&state, None, 1) && admits(&state, None, 2));
+        assert!(is_admin(&state, None, 1) && is_admin(&state, None, 2));
         let trust = state.security().map_or(0, |security| security.trust_version);
         let replace = UserChange::ReplaceShared { id: NodeId(3), at_ms: 9 };
         change(&mut state, 20, replace).unwrap();
-        assert!(!admits(&state, None, 1) && admits(&state, None, 3));
+        assert!(!is_admin(&state, None, 1) && is_admin(&state, None, 3));
         assert!(state.security().unwrap().trust_version > trust, "managers must rewrite files");
     }
 

@@ -76,7 +76,7 @@ impl ApplyContext<'_> {
             let importing = Part { transfer: Some(transfer), ..Part::new(source.node, 0) };
             volume.parts.insert(part, importing);
         }
-        if !spec.protection.is_none() {
+        if !spec.protection.is_unprotected() {
             self.state.mark_protection_used();
         }
         self.state.put_volume(name, volume);
@@ -147,8 +147,8 @@ impl ApplyContext<'_> {
         Ok(ApplyReply::Done)
     }
 
-    /// Removes the past tasks that used the volume. Otherwise they would be taken as evidence of its data, and the
-    /// volume would reappear as a legacy volume.
+    /// Removes the stopped tasks that used the volume. A volume without a volume object is inferred from such tasks
+    /// (see [`State::is_legacy_volume`]), so the removed volume would otherwise reappear.
     fn remove_past_volume_tasks(&mut self, name: &str) {
         let used_volume = |service: &Service, revision: u32| {
             let spec = service.task_spec(revision);
@@ -213,15 +213,15 @@ impl ApplyContext<'_> {
         stored: &Part,
         at_ms: u64,
     ) {
-        for (node, epoch) in stored.copies() {
+        for (node, epoch) in stored.needed_copies() {
             if self.state.node(node).is_some() {
-                self.state.request_discard(node, volume.copy(name, part, epoch), at_ms);
+                self.state.request_discard(node, volume.part_copy(name, part, epoch), at_ms);
             }
         }
     }
 
     /// Modifies a part, and schedules the deletion of the copies that it no longer references.
-    pub(super) fn change_part(
+    pub(super) fn edit_part_and_prune(
         &mut self,
         name: &str,
         part: PartName,
@@ -230,19 +230,19 @@ impl ApplyContext<'_> {
     ) {
         let dropped = self.state.edit_volume(name, |volume| {
             let mut stored = volume.parts.get(&part)?.clone();
-            let (before, epoch) = (stored.copies(), stored.epoch);
+            let (before, epoch) = (stored.needed_copies(), stored.epoch);
             let ticket = |part: &Part| part.second.as_ref().map(|second| second.ticket);
             let old_ticket = ticket(&stored);
             change(volume, &mut stored);
             if ticket(&stored) != old_ticket || stored.transfer.is_some() || stored.epoch != epoch {
-                // Moves, restores and takeovers support only one second copy, so the planner restarts the replacement
-                // afterwards. A new ticket means that the data or the lease changed, so the replacement's state is
-                // outdated too.
+                // Moves, restores and takeovers support only one second copy, so they cancel a replacement copy in
+                // progress, and the planner restarts it afterwards. A new ticket of the second copy means that the data
+                // or the lease changed, which also makes the replacement outdated.
                 stored.replacement = None;
             }
-            let dropped = &before - &stored.copies();
+            let dropped = &before - &stored.needed_copies();
             volume.parts.insert(part, stored);
-            let to_copy = |(node, epoch)| (node, volume.copy(name, part, epoch));
+            let to_copy = |(node, epoch)| (node, volume.part_copy(name, part, epoch));
             Some(dropped.into_iter().map(to_copy).collect::<Vec<_>>())
         });
         for (node, copy) in dropped.flatten().unwrap_or_default() {
@@ -255,7 +255,7 @@ impl ApplyContext<'_> {
     /// Returns the node if it is not down, and can therefore copy data.
     pub(super) fn available_node(&self, id: NodeId) -> Result<&Node, ApplyError> {
         let node = self.existing_node(id)?;
-        if self.state.is_down(id) {
+        if self.state.is_node_down(id) {
             Err(ApplyError::NotNow(format!("node {} is down; start its worker first", node.name)))
         } else {
             Ok(node)
@@ -305,7 +305,7 @@ impl ApplyContext<'_> {
                     ));
                 }
                 Some(PartScope::Slot) => {
-                    let owner = self.state.data_owner(id).map(|service| service.id);
+                    let owner = self.state.data_owner_service(id).map(|service| service.id);
                     let mut users = self.state.users_of_volume(name);
                     let other = users.find(|user| user.id != id && Some(user.id) != owner);
                     if let Some(other) = other {

@@ -11,8 +11,8 @@ pub struct Envelope {
     pub version: ClusterVersion,
     /// The user that events name as the cause, or empty if the managers acted on their own.
     pub user: String,
-    /// The time that events record. If it is `None`, they get the command's own time, or else the time of the last
-    /// event.
+    /// The timestamp of the events that the command causes. If it is `None`, the events get [`Command::at_ms`], or else
+    /// the time of the last recorded event.
     pub at_ms: Option<u64>,
     pub body: Command,
 }

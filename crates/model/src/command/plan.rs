@@ -12,8 +12,10 @@ use crate::volume::PartName;
 /// Placeholder for the version of a rollout that an earlier step of the same plan wrote.
 pub const WRITTEN_BY_THIS_PLAN: u64 = u64::MAX;
 
-/// One step of a plan. Steps are stored by position, so a new variant comes last, and a new field is skipped here and stored
-/// in the extension of `format::bulk`.
+/// One step of a plan.
+///
+/// Steps are serialized by position, so a new variant must come last. A new field must be marked `#[serde(skip)]` here,
+/// and be stored in the `RowExtension` of `format::bulk`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PlanStep {
     /// Creates tasks. The i-th task gets the id `base + i`. Refused for a slot that is already filled by any task other
@@ -55,8 +57,8 @@ pub enum PlanStep {
     /// Removes a job that a schedule launched, or whose time to live has expired. Refused if its run was replaced,
     /// finished or reopened in the meantime.
     RemoveJob { service: ServiceId, started_at_ms: u64, finished_at_ms: u64 },
-    /// Records the task's node as the home (the node with the data) of its legacy volumes; see `volume`. Refused if all
-    /// of them already have a home.
+    /// Pins the task's legacy volumes, which have no volume object, to the task's node as their home (the node with the
+    /// data). Refused if all of them already have a home.
     BindVolumes { task: TaskId },
     /// Restarts a schedule from `date_ms`, because its last launch was recorded with a clock that ran far ahead.
     /// Refused if the last launch has changed.

@@ -12,7 +12,8 @@ use crate::version::ClusterVersion;
 use crate::volume::change::{DataChange, PartChange};
 
 impl Command {
-    /// Returns the oldest version that can apply this command. No manager of a group is older than 0.3.0.
+    /// Returns the oldest version that can apply this command. The result is at least 0.3.0, because older managers
+    /// cannot be in the same Raft group.
     pub fn min_version(&self) -> ClusterVersion {
         match self {
             Command::RaiseVersion => ClusterVersion::CURRENT,

@@ -28,7 +28,7 @@ fn parse_number(text: &str) -> Option<f64> {
 #[derive(Debug, PartialEq, Eq)]
 struct ParsedVersion<'a> {
     numbers: Vec<u64>,
-    pre: Option<&'a str>,
+    prerelease: Option<&'a str>,
 }
 
 impl<'a> ParsedVersion<'a> {
@@ -53,13 +53,13 @@ impl<'a> ParsedVersion<'a> {
         while components.len() > 1 && components.last() == Some(&0) {
             components.pop();
         }
-        Some(Self { numbers: components, pre })
+        Some(Self { numbers: components, prerelease: pre })
     }
 }
 
 impl Ord for ParsedVersion<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.numbers.cmp(&other.numbers).then_with(|| match (self.pre, other.pre) {
+        self.numbers.cmp(&other.numbers).then_with(|| match (self.prerelease, other.prerelease) {
             (None, None) => Ordering::Equal,
             (None, Some(_)) => Ordering::Greater,
             (Some(_), None) => Ordering::Less,

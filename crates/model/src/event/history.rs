@@ -47,7 +47,8 @@ pub(crate) struct StoredHistory {
 /// avoid duplicates.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EventTopic {
-    /// The pending tasks of a service. This variant must stay first; see [`EventHistory::waiting`].
+    /// The pending tasks of a service. This variant must stay first, because [`EventHistory::pending_events`] reads
+    /// only the start of the sorted topics.
     Waiting(String),
     /// The start and the end of an outage in which many nodes became unreachable at once.
     Storm,
@@ -199,7 +200,7 @@ impl EventHistory {
     }
 
     /// Returns the cursor of the newest event.
-    pub fn end(&self) -> EventCursor {
+    pub fn end_cursor(&self) -> EventCursor {
         self.stored.events.get_max().map_or(self.stored.forgotten, |(cursor, _)| *cursor)
     }
 
@@ -217,7 +218,7 @@ impl EventHistory {
     }
 
     /// Returns the event of the most recently finished job that a scheduled service launched.
-    pub fn last_launch(&self, service: &str) -> Option<&Event> {
+    pub fn last_job_result(&self, service: &str) -> Option<&Event> {
         let outcomes = [JobOutcome::Succeeded, JobOutcome::Failed, JobOutcome::TimedOut];
         let ends = outcomes.into_iter().filter_map(|outcome| {
             let template = Event::new(0, EventKind::Service, "", EventDetail::JobEnded { outcome });
@@ -227,7 +228,7 @@ impl EventHistory {
     }
 
     /// Returns the latest event of each service whose tasks are still pending.
-    pub fn waiting(&self) -> impl Iterator<Item = &Event> {
+    pub fn pending_events(&self) -> impl Iterator<Item = &Event> {
         let topics = self.latest.keys().take_while(|topic| matches!(topic, EventTopic::Waiting(_)));
         let events = topics.filter_map(|topic| Some(self.latest(topic)?.1));
         events.filter(|event| matches!(event.happened, EventDetail::Waits { .. }))
@@ -254,7 +255,7 @@ impl EventHistory {
             }
             self.stored.leader_term = term;
         }
-        let end = self.end();
+        let end = self.end_cursor();
         let mut cursor =
             if end.0 == index { EventCursor(index, end.1 + 1) } else { EventCursor(index, 0) };
         let topic = event.topic();
@@ -265,10 +266,12 @@ impl EventHistory {
             {
                 let first_at_ms =
                     latest.repeats.map_or(latest.at_ms, |repeats| repeats.first_at_ms);
-                event.repeats =
-                    Some(EventRepeats { count: latest.count().saturating_add(1), first_at_ms });
+                event.repeats = Some(EventRepeats {
+                    count: latest.occurrences().saturating_add(1),
+                    first_at_ms,
+                });
                 // The updated count gets a new cursor, so that clients that follow the events receive it.
-                if latest.count() > MAX_SEPARATE_REPEATS {
+                if latest.occurrences() > MAX_SEPARATE_REPEATS {
                     self.remove(previous);
                 }
             }

@@ -134,7 +134,7 @@ impl Event {
                 )
             }
             EventDetail::DataMoved { to } => format!("volume {name} moved from {node} to {to}"),
-            EventDetail::Joined => format!("{} joined", self.object()),
+            EventDetail::Joined => format!("{} joined", self.object_label()),
             EventDetail::Down { why } => format!("{name} is down: {why}"),
             EventDetail::Back => format!("{name} is back"),
             EventDetail::Leads { term } => format!("manager {name} leads (term {term})"),
@@ -145,8 +145,10 @@ impl Event {
                 )
             }
             EventDetail::StormEnded => "the storm is over".to_owned(),
-            EventDetail::Issued => format!("{} was issued", self.object()),
-            EventDetail::NotIssued { why } => format!("{} cannot be issued: {why}", self.object()),
+            EventDetail::Issued => format!("{} was issued", self.object_label()),
+            EventDetail::NotIssued { why } => {
+                format!("{} cannot be issued: {why}", self.object_label())
+            }
             EventDetail::Exec => format!("{} ran a program in {name}{on}", self.actor()),
             EventDetail::Copied => format!("{} copied files from or to {name}{on}", self.actor()),
         }
@@ -154,8 +156,8 @@ impl Event {
 
     fn action_sentence(&self, verb: &str, rest: &str) -> String {
         match self.user.as_str() {
-            "" => format!("{} was {verb}{rest}", self.object()),
-            user => format!("{user} {verb} {}{rest}", self.object()),
+            "" => format!("{} was {verb}{rest}", self.object_label()),
+            user => format!("{user} {verb} {}{rest}", self.object_label()),
         }
     }
 
@@ -163,7 +165,7 @@ impl Event {
         if self.user.is_empty() { "a user" } else { &self.user }
     }
 
-    fn object(&self) -> String {
+    fn object_label(&self) -> String {
         match self.kind {
             // The names of these objects are already descriptive.
             EventKind::Access | EventKind::Cluster => self.name.clone(),

@@ -18,8 +18,8 @@ pub(super) struct RowExtension {
 
 pub(super) trait BulkRow: Clone {
     /// Splits the row into its positional part and its extension.
-    fn split(&self) -> (Cow<'_, Self>, RowExtension);
-    fn extend(&mut self, extension: RowExtension);
+    fn split_extension(&self) -> (Cow<'_, Self>, RowExtension);
+    fn merge_extension(&mut self, extension: RowExtension);
 }
 
 /// A stored row. Most rows have an empty extension, which takes one byte.
@@ -31,7 +31,7 @@ pub(super) struct ExtendedRow<'a, T: Clone> {
 
 impl<'a, T: BulkRow> ExtendedRow<'a, T> {
     pub(super) fn new(row: &'a T) -> serde_json::Result<Self> {
-        let (row, extension) = row.split();
+        let (row, extension) = row.split_extension();
         let extension_json = (!is_default(&extension)).then(|| serde_json::to_string(&extension));
         Ok(Self { row, extension_json: extension_json.transpose()? })
     }
@@ -39,24 +39,24 @@ impl<'a, T: BulkRow> ExtendedRow<'a, T> {
     pub(super) fn into_row(self) -> serde_json::Result<T> {
         let mut row = self.row.into_owned();
         if let Some(json) = self.extension_json {
-            row.extend(serde_json::from_str(&json)?);
+            row.merge_extension(serde_json::from_str(&json)?);
         }
         Ok(row)
     }
 }
 
 impl BulkRow for Task {
-    fn split(&self) -> (Cow<'_, Self>, RowExtension) {
+    fn split_extension(&self) -> (Cow<'_, Self>, RowExtension) {
         (Cow::Borrowed(self), RowExtension { conditions: self.conditions().clone() })
     }
 
-    fn extend(&mut self, extension: RowExtension) {
+    fn merge_extension(&mut self, extension: RowExtension) {
         self.status.details.edit(|details| details.conditions = extension.conditions);
     }
 }
 
 impl BulkRow for StatusReport {
-    fn split(&self) -> (Cow<'_, Self>, RowExtension) {
+    fn split_extension(&self) -> (Cow<'_, Self>, RowExtension) {
         let mut row = Cow::Borrowed(self);
         let conditions = self.conditions.clone();
         if !is_default(&conditions) {
@@ -65,13 +65,13 @@ impl BulkRow for StatusReport {
         (row, RowExtension { conditions })
     }
 
-    fn extend(&mut self, extension: RowExtension) {
+    fn merge_extension(&mut self, extension: RowExtension) {
         self.conditions = extension.conditions;
     }
 }
 
 impl BulkRow for PlanStep {
-    fn split(&self) -> (Cow<'_, Self>, RowExtension) {
+    fn split_extension(&self) -> (Cow<'_, Self>, RowExtension) {
         let conditions = match self {
             PlanStep::Explain { reason, .. } => StatusReason::Pending(*reason).into(),
             _ => StatusConditions::default(),
@@ -79,7 +79,7 @@ impl BulkRow for PlanStep {
         (Cow::Borrowed(self), RowExtension { conditions })
     }
 
-    fn extend(&mut self, extension: RowExtension) {
+    fn merge_extension(&mut self, extension: RowExtension) {
         if let (PlanStep::Explain { reason, .. }, Some(StatusReason::Pending(stored))) =
             (self, extension.conditions.reason)
         {

@@ -26,13 +26,16 @@ where
     K: Deserialize<'de> + Ord + Clone,
     V: Deserialize<'de> + Clone,
 {
-    fold(deserializer, |table: &mut OrdMap<K, V>, (key, value)| {
+    deserialize_rows(deserializer, |table: &mut OrdMap<K, V>, (key, value)| {
         table.insert(key, value);
     })
 }
 
 /// Reads a list, and passes each row to `insert`.
-pub(crate) fn fold<'de, D, T, R>(deserializer: D, insert: fn(&mut T, R)) -> Result<T, D::Error>
+pub(crate) fn deserialize_rows<'de, D, T, R>(
+    deserializer: D,
+    insert: fn(&mut T, R),
+) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: Default,

@@ -61,8 +61,9 @@ pub enum CertificateSource {
 #[serde(default)]
 pub(crate) struct CertificateIssuers {
     pub ca: Option<InternalCa>,
-    /// One account per ACME directory, newest first. Some CAs accept an external account binding only once, so trying
-    /// another directory must not discard the account.
+    /// One account per ACME directory, newest first. Some CAs accept an external account binding only once, so a
+    /// discarded account could not be created again. Accounts are therefore kept when the user switches to another
+    /// directory.
     pub accounts: Vec<AcmeAccount>,
     pub self_check: Option<AcmeChallenge>,
     /// The successor of `ca` during a rotation. It signs nothing yet, so that users can make their clients trust it first.
@@ -124,7 +125,8 @@ pub enum CertificateChange {
     Retry { host: String, new_key: bool },
     /// Stores the internal CA, unless one exists.
     CreateCa(InternalCa),
-    /// Stores a permanent challenge that workers serve, which lets the leader recognize them. Ignored if one exists.
+    /// Stores a permanent ACME challenge that all workers serve. The leader fetches it to check that a hostname leads
+    /// to this cluster. Ignored if one exists.
     CreateSelfCheck(AcmeChallenge),
     /// Stores the account for an ACME directory. `None` removes it. Refused unless `before` is the URL of the current
     /// account.
@@ -159,15 +161,15 @@ impl TlsCertificate {
 
 impl CertificateStore {
     /// Returns the certificate that is served for a route's host, and the name under which it is stored.
-    pub fn served_for(&self, host: &str) -> Option<(&str, &TlsCertificate)> {
-        self.uploaded_for(host).or_else(|| {
+    pub fn served_certificate(&self, host: &str) -> Option<(&str, &TlsCertificate)> {
+        self.uploaded_certificate(host).or_else(|| {
             let (name, issuance) = self.issuances.get_key_value(host)?;
             Some((name.as_str(), issuance.certificate.as_deref()?))
         })
     }
 
     /// Returns the certificate that was uploaded for this host, or else for its wildcard.
-    pub fn uploaded_for(&self, host: &str) -> Option<(&str, &TlsCertificate)> {
+    pub fn uploaded_certificate(&self, host: &str) -> Option<(&str, &TlsCertificate)> {
         if self.uploaded.is_empty() {
             return None;
         }

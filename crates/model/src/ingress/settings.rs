@@ -28,6 +28,7 @@ pub struct AcmeSettings {
     /// The URL of the ACME directory, or `staging`.
     pub directory: String,
     pub email: String,
+    /// The name of the certificate profile that orders request from the CA.
     pub profile: String,
     /// The CA that signed the TLS certificate of the ACME server itself.
     pub ca_pem: String,

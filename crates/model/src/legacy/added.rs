@@ -1,8 +1,8 @@
 //! Serde adapter for a field that was added to a struct after 0.3.0:
 //! `#[serde(default, skip_serializing_if = "is_default", with = "crate::legacy::added")]`.
 //!
-//! The field is stored by name as usual. The positional layout has no bytes for it, so it reads as its default there, and
-//! writing any other value fails instead of losing it.
+//! In JSON, the field is stored by name as usual. The postcard layout of 0.3.0 has no bytes for the field, so reading
+//! that layout yields the default, and writing any other value fails instead of silently dropping it.
 
 use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -1,8 +1,9 @@
 //! The layout of command sets 1 to 12. A *command set* is a version of the command format, and its number is the first
 //! byte of a log entry. Set 12 was written only by development builds of 0.4.0.
 //!
-//! A variant is identified by its position. Five variants write a service. `By` is a prefix that adds a user and a time
-//! to the command that follows it.
+//! Postcard identifies a variant by its position, so the order of the variants must not change. Five variants create or
+//! update a service, and all convert to `Command::WriteService`. The variant `By` is not a command: it is a prefix that
+//! adds a user and a time to the command that follows it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +37,7 @@ use crate::volume::{PartCopy, PartName, VolumeSpec};
 
 /// The newest set that 0.3.0 reads.
 pub(crate) const SET_OF_0_3: u8 = 11;
-pub(crate) const LAST_SET: u8 = 12;
+pub(crate) const LAST_COMMAND_SET: u8 = 12;
 
 #[rustfmt::skip]
 #[derive(Serialize, Deserialize)]
@@ -197,7 +198,7 @@ fn upgrade(old: OldCommand) -> Option<Command> {
 fn downgrade(command: Command) -> Option<OldCommand> {
     let Command::WriteService(write) = command else { return downgrade_unchanged(command) };
     let ServiceWrite { change, volumes, contents, routing, after, at_ms } = *write;
-    let is_bare = volumes.is_empty() && contents.is_empty();
+    let has_no_volumes_or_files = volumes.is_empty() && contents.is_empty();
     Some(match (routing, after, change) {
         (Some(_), Some(after), _) if after.is_empty() => return None,
         (Some(routing), after, change) => {
@@ -205,10 +206,12 @@ fn downgrade(command: Command) -> Option<OldCommand> {
             OldCommand::WriteRoutedService { volumes, contents, change, after, routing, at_ms }
         }
         (None, Some(after), change) => OldCommand::QueueChange { change, volumes, after, at_ms },
-        (None, None, ServiceChange::Create { id, spec }) if is_bare => {
+        (None, None, ServiceChange::Create { id, spec }) if has_no_volumes_or_files => {
             OldCommand::CreateService { id, spec, at_ms }
         }
-        (None, None, ServiceChange::Update { id, version, spec, give_up }) if is_bare => {
+        (None, None, ServiceChange::Update { id, version, spec, give_up })
+            if has_no_volumes_or_files =>
+        {
             OldCommand::UpdateService { id, version, spec, at_ms, give_up }
         }
         (None, None, change) => OldCommand::WriteService { volumes, contents, change, at_ms },

@@ -1,7 +1,9 @@
-//! Serde adapter for a container's spec. The layouts of 0.3.0 store its options inside the stop signal.
+//! Serde adapter for a container's spec. The layouts of 0.3.0 had no field for `ContainerOptions`, so they store the
+//! options inside the `stop_signal` field.
 //!
-//! Postcard writes an absent `Option` as 0 and a present one as 1. Here the tag 2 means that the options, as JSON, precede
-//! the signal. In the JSON files of workers, an object takes the place of the signal.
+//! Postcard writes an absent `Option` as the tag 0 and a present one as 1. Here the additional tag 2 means that the
+//! options, as JSON, precede the signal. In the JSON files of workers, `stop_signal` is then an object with the options
+//! and the signal.
 
 use std::collections::BTreeMap;
 
@@ -56,13 +58,13 @@ struct ContainerLayout {
     hostname: Option<String>,
     mounts: Vec<Mount>,
     read_only: bool,
-    stop_signal: StopSignal,
+    stop_signal: SignalAndOptions,
     stop_grace_period_ms: u64,
     labels: BTreeMap<String, String>,
 }
 
 /// The stop signal, together with the container options, if any.
-struct StopSignal {
+struct SignalAndOptions {
     signal: Option<String>,
     options: ContainerOptions,
 }
@@ -84,7 +86,7 @@ enum JsonStopSignal {
     WithOptions { options: Box<ContainerOptions>, signal: Option<String> },
 }
 
-impl Serialize for StopSignal {
+impl Serialize for SignalAndOptions {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self { signal, options } = self;
         let signal = signal.clone();
@@ -108,7 +110,7 @@ impl Serialize for StopSignal {
     }
 }
 
-impl<'de> Deserialize<'de> for StopSignal {
+impl<'de> Deserialize<'de> for SignalAndOptions {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let plain = |signal| Self { signal, options: ContainerOptions::default() };
         if deserializer.is_human_readable() {
@@ -141,7 +143,7 @@ impl From<ContainerSpec> for ContainerLayout {
             hostname: spec.hostname,
             mounts: spec.mounts,
             read_only: spec.read_only,
-            stop_signal: StopSignal { signal: spec.stop_signal, options: spec.options },
+            stop_signal: SignalAndOptions { signal: spec.stop_signal, options: spec.options },
             stop_grace_period_ms: spec.stop_grace_period_ms,
             labels: spec.labels,
         }
@@ -150,7 +152,7 @@ impl From<ContainerSpec> for ContainerLayout {
 
 impl From<ContainerLayout> for ContainerSpec {
     fn from(stored: ContainerLayout) -> Self {
-        let StopSignal { signal: stop_signal, options } = stored.stop_signal;
+        let SignalAndOptions { signal: stop_signal, options } = stored.stop_signal;
         Self {
             image: stored.image,
             entrypoint: stored.entrypoint,

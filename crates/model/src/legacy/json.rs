@@ -1,4 +1,5 @@
-//! Serde adapter for a value that is embedded as a JSON string in the positional layout, so that it could gain fields.
+//! Serde adapter that embeds a value as a JSON string in the postcard layout of 0.3.0. Postcard has no field names, so
+//! only a value that was embedded in this way could gain fields.
 
 use serde::de::{DeserializeOwned, Error as _};
 use serde::ser::Error as _;

@@ -13,10 +13,10 @@ use crate::task::{
 };
 
 const UNHEALTHY: &str = "unhealthy";
-const AFTER_CLOSED_PORT: &str = " is published, but ";
+const CLOSED_PORT_MARKER: &str = " is published, but ";
 
 /// The first matching prefix counts.
-const PREFIXES: [(&str, StatusReason); 9] = [
+const REASON_PREFIXES: [(&str, StatusReason); 9] = [
     (UNHEALTHY, StatusReason::Unhealthy),
     ("not healthy yet", StatusReason::NotHealthyYet),
     ("not ready: its readiness is not known yet", StatusReason::ReadinessUnknown),
@@ -43,9 +43,11 @@ const PENDING_PHRASES: [(PendingReason, &[&str]); 5] = [
 /// Returns the conditions that the message and the error of a worker's report describe.
 pub fn conditions(message: Option<&str>, error: Option<&str>) -> StatusConditions {
     let message = message.unwrap_or_default();
-    let by_prefix =
-        PREFIXES.iter().find(|(prefix, _)| message.starts_with(prefix)).map(|(_, reason)| *reason);
-    // The number 1 is written as a word.
+    let by_prefix = REASON_PREFIXES
+        .iter()
+        .find(|(prefix, _)| message.starts_with(prefix))
+        .map(|(_, reason)| *reason);
+    // A count of 1 is written as a word, so a count that does not parse means 1.
     let oom_kills = message
         .split_once("out of memory: the kernel killed ")
         .map(|(_, rest)| rest.split(' ').next().and_then(|count| count.parse().ok()).unwrap_or(1));
@@ -66,7 +68,7 @@ pub fn pending_reason(message: &str) -> PendingReason {
         .map_or(PendingReason::Other, |(reason, _)| *reason)
 }
 
-/// Returns the text of an unhealthy task without its label, as events have recorded it since 0.3.0.
+/// Strips the prefix `unhealthy:` from a task's status text. Events have recorded the text in this form since 0.3.0.
 pub(crate) fn without_unhealthy_label(text: &str) -> &str {
     text.strip_prefix(UNHEALTHY).unwrap_or(text).trim_start_matches([':', ' '])
 }
@@ -82,16 +84,16 @@ pub enum NoticeKind {
 
 impl NodeDescription {
     /// The prefix of a [`NoticeKind::Unhealthy`] notice.
-    pub const TROUBLE: &str = "unhealthy: ";
+    pub const UNHEALTHY_PREFIX: &str = "unhealthy: ";
     /// The prefix of a [`NoticeKind::Panic`] notice.
-    pub const PANIC: &str = "panic in ";
+    pub const PANIC_PREFIX: &str = "panic in ";
 }
 
 impl NoticeKind {
     fn prefix(self) -> &'static str {
         match self {
-            Self::Unhealthy => NodeDescription::TROUBLE,
-            Self::Panic => NodeDescription::PANIC,
+            Self::Unhealthy => NodeDescription::UNHEALTHY_PREFIX,
+            Self::Panic => NodeDescription::PANIC_PREFIX,
         }
     }
 
@@ -142,7 +144,7 @@ fn is_pull_failure(text: &str) -> bool {
 fn failure_reason(error: &str) -> Option<FailureReason> {
     if error.starts_with(UNHEALTHY) {
         Some(FailureReason::Unhealthy)
-    } else if error.contains(AFTER_CLOSED_PORT) {
+    } else if error.contains(CLOSED_PORT_MARKER) {
         Some(FailureReason::NotListening)
     } else if error.contains("is another image on this node") {
         Some(FailureReason::ImageMismatch)
@@ -152,7 +154,7 @@ fn failure_reason(error: &str) -> Option<FailureReason> {
 }
 
 fn closed_ports(message: &str) -> Option<ClosedPorts> {
-    let (before, after) = message.split_once(AFTER_CLOSED_PORT)?;
+    let (before, after) = message.split_once(CLOSED_PORT_MARKER)?;
     let open = ["(its programs listen on ", "(open ports: "];
     let open = open.iter().find_map(|label| after.split_once(label)?.1.split_once(')'));
     let list = message.split_once("; closed ports: ").and_then(|(_, list)| list.split(';').next());

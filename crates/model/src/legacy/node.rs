@@ -1,4 +1,5 @@
-//! Serde adapter for a node's description. The positional layout stores the worker's capabilities as hidden labels.
+//! Serde adapter for a node's description. The postcard layout of 0.3.0 has no field for the worker's capabilities, so
+//! they are stored as reserved labels, which are removed again on reading.
 
 use std::borrow::Borrow;
 
@@ -47,9 +48,9 @@ pub(crate) fn serialize<T: Borrow<NodeDescription>, S: Serializer>(
 pub(crate) fn deserialize<'de, T: From<NodeDescription>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {
-    let is_by_name = deserializer.is_human_readable();
+    let is_json = deserializer.is_human_readable();
     let mut description = NodeDescription::deserialize(deserializer)?;
-    if is_by_name {
+    if is_json {
         return Ok(description.into());
     }
     let mut take = |name| description.labels.remove(name);

@@ -1,7 +1,7 @@
 //! Serde adapter for a list of ports. The layouts of 0.3.0 store each port as a pair of numbers.
 //!
-//! A port with another protocol or source than the default is preceded by a pair with flags and the target 0. No real port
-//! has that target, because every release refuses it.
+//! A port with a non-default protocol or source mode is preceded by an extra pair `(flags, 0)`. The target port 0 marks
+//! that pair unambiguously, because every release rejects 0 as a real target port.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -1,4 +1,4 @@
-//! The releases that specs and commands need for the features up to 0.4.0. Later features declare their version in
+//! Determines the minimum release that a spec needs, for features up to 0.4.0. Later features declare their version in
 //! the protobuf definitions or in `Command::min_version`.
 
 use crate::alerts::{AlertDestination, AlertTargetSpec, WebhookFormat};
@@ -6,8 +6,9 @@ use crate::secrets::FileKind;
 use crate::spec::{ContainerOptions, TaskSpec};
 use crate::version::ClusterVersion;
 
-/// Returns the oldest worker version that runs a task exactly as its spec demands. `apply` also checks this when it
-/// replays old logs, so the versions 1 and 2 are kept, although no released worker reports them.
+/// Returns the oldest worker version that runs a task exactly as its spec demands. No released worker reports version 1
+/// or 2, but they are still distinguished, because `apply` calls this function and must give the same results when it
+/// replays an old log.
 pub(crate) fn worker_version(spec: &TaskSpec) -> ClusterVersion {
     let options = &spec.container.options;
     if has_options_of_0_3(options) {

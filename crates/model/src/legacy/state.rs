@@ -1,7 +1,8 @@
 //! The layout of state formats 1 to 10.
 //!
-//! Each format appended an optional group of tables to the last group, and omitted it while it was empty. Format 10 was
-//! written only by development builds of 0.4.0, and has the layout of format 9.
+//! The formats are nested: `FormatN` holds the tables that format N added, and its optional field `next` holds the
+//! tables of format N + 1. `next` is omitted while all later tables are empty, so that older releases can still read
+//! the state. Format 10 was written only by development builds of 0.4.0, and has the layout of format 9.
 
 use std::cell::Cell;
 use std::fmt;
@@ -126,8 +127,8 @@ struct Format8 {
     next: Option<Format9>,
 }
 
-/// Every cluster has events, so the groups of formats 4 and 8 may be present only to hold this group. The two flags
-/// record whether the cluster has really had volumes and data protection.
+/// Every cluster has events, so `Format4` and `Format8` may be present only because this struct is nested in them.
+/// Their presence then no longer shows that the cluster has had volumes or data protection, so two flags record that.
 #[derive(PartialEq, Serialize, Deserialize)]
 struct Format9 {
     has_had_volumes: bool,
@@ -233,9 +234,9 @@ pub(crate) fn downgrade(state: &State) -> Option<(u8, Format1)> {
         security: tables.security.take(),
         next: unless_empty(Format2 { logins, volume_homes, next: format3 }),
     };
-    // Anything that is left belongs to a table of a later release.
-    let is_complete = tables == Tables { version: tables.version, ..Tables::default() };
-    is_complete.then_some((if needs_0_3 { FORMAT_OF_0_3 } else { FORMAT_OF_0_2 }, format1))
+    // The code above took every table that 0.3.0 knows out of `tables`. Any remaining data belongs to a later release.
+    let fits_old_format = tables == Tables { version: tables.version, ..Tables::default() };
+    fits_old_format.then_some((if needs_0_3 { FORMAT_OF_0_3 } else { FORMAT_OF_0_2 }, format1))
 }
 
 pub(crate) fn upgrade(format: u8, format1: Format1) -> Tables {
@@ -305,8 +306,9 @@ pub(crate) fn upgrade(format: u8, format1: Format1) -> Tables {
 impl State {
     /// Returns a copy that is encoded in the oldest format that can hold it, for the snapshots of older clients.
     ///
-    /// The client of 0.2.0 discards a snapshot that it cannot decode, so the events are left out if it can read all the
-    /// rest. The old formats have no typed conditions, so their reader approximates them from the tasks' messages.
+    /// The client of 0.2.0 discards a snapshot that it cannot decode, so the events are left out if they are the only
+    /// data that 0.2.0 cannot read. The old formats have no typed task conditions, so the conditions are derived from
+    /// the tasks' messages when the snapshot is read.
     pub fn for_older_clients(&self) -> State {
         let mut state = self.clone();
         state.tables.version = ClusterVersion::default();
@@ -315,9 +317,9 @@ impl State {
         let fits_0_2 = *self.monitoring() == MonitoringSettings::default()
             && downgrade(&without_events).is_some_and(|(format, _)| format == FORMAT_OF_0_2);
         let state = if fits_0_2 { without_events } else { state };
-        let is_complete = downgrade(&state)
+        let fits_old_format = downgrade(&state)
             .is_some_and(|(_, layout)| postcard::to_io(&layout, std::io::sink()).is_ok());
-        if is_complete { state } else { self.clone() }
+        if fits_old_format { state } else { self.clone() }
     }
 }
 
@@ -334,7 +336,7 @@ fn write_tasks<S: serde::Serializer>(
 fn read_tasks<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<state::PagedTable<Task>, D::Error> {
-    crate::format::rows::fold(
+    crate::format::rows::deserialize_rows(
         deserializer,
         |tasks: &mut state::PagedTable<Task>, (_, mut task): (u64, Task)| {
             messages::derive_conditions(&mut task);

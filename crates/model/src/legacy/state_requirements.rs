@@ -14,10 +14,10 @@ fn part_needs_0_4(part: &Part) -> bool {
 }
 
 fn task_specs(state: &State) -> impl Iterator<Item = &TaskSpec> {
-    let of_services = state.services().flat_map(|service| {
+    let service_specs = state.services().flat_map(|service| {
         service.revisions.values().map(|revision| &*revision.task).chain([&service.spec.task])
     });
-    of_services.chain(state.queue().map(|queued| &queued.change.spec().task))
+    service_specs.chain(state.queue().map(|queued| &queued.change.spec().task))
 }
 
 /// Whether 0.3.0 would refuse the state, or lose some of its data.

@@ -70,7 +70,7 @@ impl LogTargetAddress {
     }
 
     /// Returns `HOST:PORT` in URL syntax.
-    pub fn server(&self) -> String {
+    pub fn host_and_port(&self) -> String {
         let Self { host, port, .. } = self;
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     }
@@ -78,7 +78,7 @@ impl LogTargetAddress {
 
 impl fmt::Display for LogTargetAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}", self.scheme, self.server())
+        write!(f, "{}://{}", self.scheme, self.host_and_port())
     }
 }
 

@@ -79,7 +79,8 @@ impl Network {
         })
     }
 
-    /// Whether another address can be allocated for an owner. Only networks with user-defined subnets count as full.
+    /// Whether another address can be allocated for an owner. A network that takes its ranges from the cluster's pool
+    /// is assumed to be able to grow, so only a network with user-defined subnets can be full.
     pub(crate) fn can_allocate(&self, owner: BlockOwner) -> bool {
         let subnets = &self.spec.subnets;
         subnets.is_empty()
@@ -116,8 +117,9 @@ impl Network {
         self.blocks.range::<_, (BlockOwner, u32)>(keys).map(|((_, base), block)| (*base, block))
     }
 
-    /// Whether an owner needs another block, because the next allocation would use more than half of its addresses.
-    /// With user-defined subnets, where addresses are scarce, it must use all of them first.
+    /// Whether an owner needs another block, because the next allocation would use more than half of the owner's
+    /// addresses. In user-defined subnets, addresses are scarce, so an owner gets another block only when its blocks
+    /// are full.
     pub(super) fn needs_block(&self, owner: BlockOwner) -> bool {
         let count = |(taken, total): (u32, u32), (base, block): (u32, &AddressBlock)| {
             (taken + block.allocated_count(), total + block.usable_count(base))
@@ -130,9 +132,9 @@ impl Network {
     /// have the minimum size.
     pub(super) fn allocate_block(&mut self, owner: BlockOwner) -> bool {
         let prefixes = self.owned_blocks(owner).map(|(_, block)| block.prefix);
-        let largest = prefixes.min().filter(|_| self.spec.subnets.is_empty());
-        let next_prefix =
-            largest.map_or(FIRST_BLOCK_PREFIX, |prefix| (prefix - 1).max(LARGEST_BLOCK_PREFIX));
+        let largest_block_prefix = prefixes.min().filter(|_| self.spec.subnets.is_empty());
+        let next_prefix = largest_block_prefix
+            .map_or(FIRST_BLOCK_PREFIX, |prefix| (prefix - 1).max(LARGEST_BLOCK_PREFIX));
         let Some((block, cursor)) = self.next_block(next_prefix) else { return false };
         self.cut = cursor;
         self.returned.retain(|returned| *returned != block);

@@ -1,4 +1,4 @@
-//! A block of addresses that is owned by one node, or by all services together.
+//! A block of up to 256 addresses, which holds either task addresses of one node or virtual IPs of services.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,6 +7,8 @@ use crate::mutants::{Mutant, is};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct AddressBlock {
+    /// The CIDR prefix length. The block's base address is not stored here, but in the key of the network's block
+    /// table.
     pub prefix: u8,
     /// The offset at which the search for the next free address starts.
     pub next: u8,

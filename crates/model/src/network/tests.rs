@@ -7,6 +7,7 @@ use super::*;
 
 const ID: NetworkId = NetworkId(1);
 
+/// Returns a table with this address pool and only the default network, whose id is `ID`.
 fn networks(pool: &str) -> NetworkTable {
     let mut networks = NetworkTable::new(pool.parse().unwrap());
     let spec = NetworkSpec { name: DEFAULT_NETWORK.into(), ..NetworkSpec::default() };
@@ -161,15 +162,19 @@ fn idle_block_moves_to_node_without_addresses() {
     assert!(networks.set_service_networks(ServiceId(1), &["back"]));
     let other = BlockOwner::Node(NodeId(2));
     let can_allocate = |networks: &NetworkTable| networks.table[&NetworkId(2)].can_allocate(other);
-    assert!(!can_allocate(&networks) && !networks.move_block("back", other, |_| true));
+    assert!(!can_allocate(&networks) && !networks.reassign_idle_block("back", other, |_| true));
     for task in 0..44 {
         networks.release_task_ips(TaskId(task), Some(NodeId(1)));
     }
-    assert!(!networks.move_block("back", other, |_| false), "the block's owner may be partitioned");
     assert!(
-        networks.move_block("back", other, |node| node == NodeId(1)) && can_allocate(&networks)
+        !networks.reassign_idle_block("back", other, |_| false),
+        "the block's owner may be partitioned"
     );
-    assert!(!networks.move_block("back", other, |_| true), "the node already has a block");
+    assert!(
+        networks.reassign_idle_block("back", other, |node| node == NodeId(1))
+            && can_allocate(&networks)
+    );
+    assert!(!networks.reassign_idle_block("back", other, |_| true), "the node already has a block");
     networks.allocate_task_ips(TaskId(99), NodeId(2), &["back"]);
     assert!(networks.table[&NetworkId(2)].task_address(TaskId(99)).is_some());
 }

@@ -4,8 +4,9 @@
 //! The syntax is Docker's, for example `{{.Task.Slot}}`, but without conditionals and loops. These would need a full
 //! template language, which is better left to a program in the container.
 //!
-//! `apply` validates templates and host names against the placeholders that all releases support. Newer placeholders
-//! are expanded only where they cannot affect whether a command is accepted: in the environment and in bind mounts.
+//! Managers of all releases must accept the same commands, so `apply` validates templates and host names only against
+//! the placeholders that all releases support. Newer placeholders are expanded only in the environment and in bind
+//! mounts, where they cannot affect whether a command is accepted.
 
 use crate::node::Node;
 use crate::service::Service;
@@ -168,7 +169,7 @@ fn expand_placeholders(text: &str, value: impl Fn(TemplateToken<'_>) -> Option<S
 }
 
 /// Expands a host name template with sample values, for validation.
-pub fn sample_hostname(text: &str) -> String {
+pub fn expand_sample_hostname(text: &str) -> String {
     expand_placeholders(text, |token| match token {
         TemplateToken::Text(_) | TemplateToken::Variable(_) | TemplateToken::File(..) => None,
         TemplateToken::NodeOs
@@ -179,7 +180,7 @@ pub fn sample_hostname(text: &str) -> String {
 }
 
 /// Expands an environment variable or the source of a bind mount with sample values, for validation.
-pub fn sample_variable(text: &str) -> String {
+pub fn expand_sample_variable(text: &str) -> String {
     expand_placeholders(text, |token| match token {
         TemplateToken::Text(_) | TemplateToken::Variable(_) | TemplateToken::File(..) => None,
         _ => Some("1".to_owned()),
@@ -345,8 +346,8 @@ mod tests {
         for text in
             ["{{.Node.Platform.OS}}", "{{.Node.Platform.Architecture}}", "{{ .Service.Labels.a }}"]
         {
-            assert_eq!(sample_variable(text), "1");
-            assert_eq!(sample_hostname(text), text);
+            assert_eq!(expand_sample_variable(text), "1");
+            assert_eq!(expand_sample_hostname(text), text);
             assert!(check(text.as_bytes()).is_err());
         }
     }
@@ -385,11 +386,11 @@ mod tests {
     #[test]
     fn unknown_placeholders_are_kept() {
         assert_eq!(
-            sample_hostname("{{.Task.Slot}}-{{ .Level }}-{{secret \"x\"}}"),
+            expand_sample_hostname("{{.Task.Slot}}-{{ .Level }}-{{secret \"x\"}}"),
             "1-{{ .Level }}-{{secret \"x\"}}"
         );
-        assert_eq!(sample_hostname("{{ {{.Node.Labels.a}}"), "{{ 1");
-        assert_eq!(sample_hostname("{{"), "{{");
+        assert_eq!(expand_sample_hostname("{{ {{.Node.Labels.a}}"), "{{ 1");
+        assert_eq!(expand_sample_hostname("{{"), "{{");
     }
 
     #[test]

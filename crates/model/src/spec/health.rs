@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 pub struct HealthSpec {
     /// Ignores the image's HEALTHCHECK. Otherwise it is used as the liveness probe, unless `liveness` is set.
     pub ignore_image: bool,
-    /// Until this probe succeeds once, the task is starting and the other probes do not run. Without it, the liveness
-    /// probe's start period has the same effect, but only on that probe.
+    /// Until this probe succeeds once, the task is starting and the other probes do not run. Without a startup probe,
+    /// the liveness probe's start period tolerates a slow start, but does not delay the readiness probe.
     pub startup: Option<Probe>,
     /// The task fails if this probe fails `retries` times in a row.
     pub liveness: Option<Probe>,

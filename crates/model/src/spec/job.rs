@@ -1,4 +1,4 @@
-//! Job settings: time limits and cron schedules.
+//! Job settings: time limits and cron schedules. A *launch* is one child job that a schedule has started.
 
 use serde::{Deserialize, Serialize};
 

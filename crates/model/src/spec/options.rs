@@ -100,7 +100,7 @@ pub struct ContainerOptions {
 pub struct DockerSocket {
     /// The socket's path in the container.
     pub target: String,
-    /// Rejects all changes through the socket, regardless of the service's grant.
+    /// Rejects all mutating requests on the socket, regardless of the access level in the service's Docker API label.
     pub read_only: bool,
 }
 
@@ -179,7 +179,8 @@ impl ContainerOptions {
         self.has_no_network() || self.uses_host_network() || self.network_owner().is_some()
     }
 
-    /// Returns the service whose container shares its network with this container, on the same node.
+    /// Returns `NAME` if the network mode is `service:NAME`. This container then uses the network namespace of a
+    /// container of that service on the same node.
     pub fn network_owner(&self) -> Option<&str> {
         parse_service_network(&self.networks.first()?.network)
     }

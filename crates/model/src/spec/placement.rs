@@ -26,8 +26,9 @@ impl Placement {
         self.constraints.iter().all(|constraint| constraint.matches_node(node))
     }
 
-    /// Whether a task that is already on the node may stay. Constraints on the host's role are ignored: a recovery
-    /// temporarily leaves only one manager, and must not evict the tasks from the hosts of the other managers.
+    /// Whether a task that is already on the node may stay. Constraints on the host's role (whether it also runs a
+    /// manager) are ignored: after a recovery, the cluster temporarily has only one manager, so enforcing them would
+    /// evict tasks from the hosts of the other managers.
     pub fn allows_existing_task(&self, node: &Node) -> bool {
         let mut enforced = self
             .constraints

@@ -50,11 +50,12 @@ impl PortSpec {
         Self { published, target, protocol: TransportProtocol::Tcp, source: SourceMode::Visitor }
     }
 
-    pub const fn port(self) -> NodePort {
+    pub const fn node_port(self) -> NodePort {
         NodePort { number: self.published, protocol: self.protocol }
     }
 
-    /// Whether the port has the default protocol and source mode, so that releases without cluster networks support it.
+    /// Whether the port has the default protocol and source mode. Releases before cluster networks support only such
+    /// ports.
     pub fn has_default_options(self) -> bool {
         self == Self::new(self.published, self.target)
     }

@@ -1,7 +1,7 @@
 //! Explicit `Send` and `Sync` implementations for [`State`], which shorten the build.
 //!
-//! The compiler would derive both, but it walks all persistent maps again for each method of an async trait
-//! (rust-lang/rust#87012). That was a third of the time that it needed for the manager.
+//! The compiler would infer both traits, but it repeats that inference through all persistent maps for each method of
+//! an async trait (rust-lang/rust#87012). This took a third of the manager's compile time.
 
 #![expect(unsafe_code, reason = "`Send` and `Sync` are unsafe traits")]
 

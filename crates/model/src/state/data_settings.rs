@@ -13,8 +13,9 @@ impl State {
         self.tables.data_settings.as_deref().unwrap_or_else(|| &DEFAULT_SETTINGS)
     }
 
-    /// Whether the state or any part has a backup at the current target, whose directory must therefore exist.
-    pub fn target_has_backups(&self) -> bool {
+    /// Whether the current backup target holds a backup of the cluster state or of any part. If so, the target's
+    /// directory must already exist.
+    pub fn backup_target_has_backups(&self) -> bool {
         let mut parts = self.volumes().flat_map(|(_, volume)| volume.parts.values());
         self.data_settings().state_backup_at_ms > 0 || parts.any(|part| part.backups.last.is_some())
     }
@@ -26,7 +27,7 @@ impl State {
     }
 
     pub(crate) fn edit_data_settings<T>(&mut self, edit: impl FnOnce(&mut DataSettings) -> T) -> T {
-        edit(Arc::make_mut(self.volume_tables_mut().data_settings.get_or_insert_default()))
+        edit(Arc::make_mut(self.tables_mut_marking_volumes().data_settings.get_or_insert_default()))
     }
 
     /// Makes [`State::has_had_protection`] true.

@@ -26,7 +26,7 @@ pub(crate) struct IngressTables {
     /// The routes of queued changes, by the name of the service.
     #[serde(with = "rows")]
     pub queued: OrdMap<String, Arc<RoutingSpec>>,
-    /// The message that clients get from each paused host.
+    /// The hosts whose routes a user has paused, each with the message that clients get instead.
     #[serde(with = "rows")]
     pub paused: OrdMap<String, String>,
     /// The errors of workers that cannot serve routes.
@@ -95,8 +95,8 @@ impl State {
         &self.tables.ingress.certificates
     }
 
-    /// Returns the hosts whose certificates may differ from an earlier view. `None` means any host, because an uploaded
-    /// certificate has changed, and it may be a wildcard certificate.
+    /// Returns the hosts whose certificates may differ from an earlier view. Returns `None` if an uploaded certificate
+    /// has changed: it may be a wildcard certificate, so any host may be affected.
     pub fn certificates_changed_since<'a>(&'a self, old: &'a State) -> Option<Vec<&'a str>> {
         let (old, new) = (old.certificates(), self.certificates());
         let hosts = old.issuances.diff(&new.issuances).map(|item| match item {
@@ -128,7 +128,7 @@ impl State {
     }
 
     pub(crate) fn edit_ingress<T>(&mut self, edit: impl FnOnce(&mut IngressTables) -> T) -> T {
-        edit(Arc::make_mut(&mut self.volume_tables_mut().ingress))
+        edit(Arc::make_mut(&mut self.tables_mut_marking_volumes().ingress))
     }
 
     pub(crate) fn edit_certificates<T>(
@@ -139,7 +139,11 @@ impl State {
     }
 
     /// Updates the index of routed services after a service was written or removed.
-    pub(super) fn index_routed(&mut self, id: ServiceId, routed: Option<&Arc<RoutingState>>) {
+    pub(super) fn update_routing_index(
+        &mut self,
+        id: ServiceId,
+        routed: Option<&Arc<RoutingState>>,
+    ) {
         if self.tables.ingress.routed.get(&id) != routed {
             self.edit_ingress(|tables| match routed {
                 Some(routed) => tables.routed.insert(id, routed.clone()),

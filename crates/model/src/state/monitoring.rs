@@ -29,7 +29,8 @@ impl State {
         self.tables.monitoring.as_mut().map(|tables| &mut tables.events)
     }
 
-    /// Returns the time of the latest event, which is the best estimate for a command without a timestamp.
+    /// Returns the time of the latest event. `apply` has no clock, so this is its best estimate of the current time
+    /// when a command has no timestamp.
     pub(crate) fn last_event_ms(&self) -> u64 {
         self.events().map_or(0, |events| {
             let last = events.after(EventCursor::default()).next_back();
@@ -47,7 +48,7 @@ impl State {
     }
 
     /// Edits the settings, and creates the monitoring tables if needed. Call this only once the command can no longer
-    /// be rejected.
+    /// be rejected, because a rejected command must not create the tables.
     pub(crate) fn edit_monitoring<T>(
         &mut self,
         edit: impl FnOnce(&mut MonitoringSettings) -> T,

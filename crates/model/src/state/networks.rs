@@ -48,7 +48,7 @@ impl State {
 
     /// Whether any node owns an address block, and so may have tasks that resolve names. Until then, workers do not
     /// need to know about services without ports.
-    pub fn has_routers(&self) -> bool {
+    pub fn has_node_address_blocks(&self) -> bool {
         self.networks().any(Network::has_nodes)
     }
 
@@ -61,8 +61,8 @@ impl State {
         network.can_allocate(owner) || self.idle_block_owners(network).next().is_some()
     }
 
-    /// Returns the ready nodes that own an idle block. An unreachable node may still use addresses that the state
-    /// considers free.
+    /// Returns the ready nodes that own an idle block. Other nodes are excluded, because an unreachable node may still
+    /// use addresses that the state considers free.
     pub(crate) fn idle_block_owners<'a>(
         &'a self,
         network: &'a Network,
@@ -72,7 +72,7 @@ impl State {
     }
 
     /// Whether any network in the task spec is encrypted.
-    pub fn is_encrypted(&self, spec: &TaskSpec) -> bool {
+    pub fn uses_encrypted_network(&self, spec: &TaskSpec) -> bool {
         // This is evaluated for each candidate node of a task.
         self.network_table().is_some()
             && spec.container.options.attachments().any(|(name, _)| {
@@ -81,7 +81,7 @@ impl State {
     }
 
     /// Whether the node owns an address block. If so, other nodes need to know how to reach it.
-    pub fn holds_addresses(&self, node: NodeId) -> bool {
+    pub fn owns_address_block(&self, node: NodeId) -> bool {
         self.networks().any(|network| network.node_address_count(node) > 0)
     }
 

@@ -27,8 +27,8 @@ pub(crate) trait TableEntry: Clone + Eq {
 
     fn key(&self) -> Self::Key;
 
-    /// Returns the number of entries between two keys, assuming that the keys have no gaps. Checking that position
-    /// first avoids most binary searches.
+    /// Returns the number of entries between two keys, assuming that the keys have no gaps. A page search uses this to
+    /// guess an entry's position, which avoids most binary searches.
     #[inline]
     fn key_distance(_from: Self::Key, _to: Self::Key) -> usize {
         0
@@ -53,7 +53,7 @@ enum TreeNode<E: TableEntry> {
 #[derive(Clone)]
 struct TreeBranch<E: TableEntry> {
     /// The smallest key in the subtree.
-    first: E::Key,
+    first_key: E::Key,
     node: Arc<TreeNode<E>>,
 }
 
@@ -65,18 +65,18 @@ impl<E: TableEntry> PagedTable<E> {
     #[inline]
     pub fn get(&self, key: E::Key) -> Option<&E> {
         let found = self.root.find_page(key);
-        found.page.get(search_page(found.page, found.first, key).ok()?)
+        found.page.get(search_page(found.page, found.first_key, key).ok()?)
     }
 
     pub fn iter(&self) -> TableIter<'_, E> {
-        TableIter { table: self, page: [].iter(), next: self.root.first() }
+        TableIter { table: self, page: [].iter(), next_page_key: self.root.first_key() }
     }
 
     /// Iterates in key order, starting at `key`.
     pub fn iter_from(&self, key: E::Key) -> TableIter<'_, E> {
-        let PageSearch { page, next, .. } = self.root.find_page(key);
+        let PageSearch { page, next_page_key: next, .. } = self.root.find_page(key);
         let page = &page[page.partition_point(|entry| entry.key() < key)..];
-        TableIter { table: self, page: page.iter(), next }
+        TableIter { table: self, page: page.iter(), next_page_key: next }
     }
 
     /// Returns the last entry whose key is at most `key`.
@@ -87,7 +87,7 @@ impl<E: TableEntry> PagedTable<E> {
 
     /// Returns a cursor for many lookups of mostly consecutive keys.
     pub fn lookup_cursor(&self) -> LookupCursor<'_, E> {
-        LookupCursor { table: self, page: &[], next: 0 }
+        LookupCursor { table: self, page: &[], next_index: 0 }
     }
 
     /// Inserts an entry, and returns the entry that it replaces.
@@ -97,8 +97,10 @@ impl<E: TableEntry> PagedTable<E> {
             InsertOutcome::Replaced(old) => return Some(old),
             InsertOutcome::Added => {}
             InsertOutcome::Split { rest, .. } => {
-                let left =
-                    self.root.first().map(|first| TreeBranch { first, node: self.root.clone() });
+                let left = self
+                    .root
+                    .first_key()
+                    .map(|first| TreeBranch { first_key: first, node: self.root.clone() });
                 self.root = Arc::new(TreeNode::Internal(left.into_iter().chain([rest]).collect()));
             }
         }
@@ -126,21 +128,23 @@ impl<E: TableEntry> TreeNode<E> {
         let (mut node, mut first, mut next) = (self, None, None);
         loop {
             match node {
-                TreeNode::Page(page) => return PageSearch { page, first, next },
+                TreeNode::Page(page) => {
+                    return PageSearch { page, first_key: first, next_page_key: next };
+                }
                 TreeNode::Internal(branches) => {
                     let index = branch_index(branches, key);
-                    next = branches.get(index + 1).map(|branch| branch.first).or(next);
-                    first = Some(branches[index].first);
+                    next = branches.get(index + 1).map(|branch| branch.first_key).or(next);
+                    first = Some(branches[index].first_key);
                     node = &branches[index].node;
                 }
             }
         }
     }
 
-    fn first(&self) -> Option<E::Key> {
+    fn first_key(&self) -> Option<E::Key> {
         match self {
             TreeNode::Page(page) => page.first().map(TableEntry::key),
-            TreeNode::Internal(branches) => branches.first().map(|branch| branch.first),
+            TreeNode::Internal(branches) => branches.first().map(|branch| branch.first_key),
         }
     }
 
@@ -156,9 +160,9 @@ impl<E: TableEntry> TreeNode<E> {
 struct PageSearch<'a, E: TableEntry> {
     page: &'a [E],
     /// The page's first key, if it is known without reading the page.
-    first: Option<E::Key>,
+    first_key: Option<E::Key>,
     /// The first key of the next page.
-    next: Option<E::Key>,
+    next_page_key: Option<E::Key>,
 }
 
 enum InsertOutcome<E: TableEntry> {
@@ -187,7 +191,10 @@ fn insert<E: TableEntry>(
                     Some(rest) => {
                         let first = rest[0].key();
                         let node = Arc::new(TreeNode::Page(rest));
-                        InsertOutcome::Split { rest: TreeBranch { first, node }, sequential }
+                        InsertOutcome::Split {
+                            rest: TreeBranch { first_key: first, node },
+                            sequential,
+                        }
                     }
                     None => InsertOutcome::Added,
                 }
@@ -196,17 +203,17 @@ fn insert<E: TableEntry>(
         TreeNode::Internal(branches) => {
             let index = branch_index(branches, entry.key());
             let branch = &mut branches[index];
-            let first = Some(branch.first);
-            branch.first = branch.first.min(entry.key());
+            let first = Some(branch.first_key);
+            branch.first_key = branch.first_key.min(entry.key());
             let (rest, sequential) = match insert(&mut branch.node, first, entry, last_inserted) {
                 InsertOutcome::Split { rest, sequential: run } => (rest, run),
                 outcome => return outcome,
             };
             match insert_or_split(branches, index + 1, rest, sequential) {
                 Some(rest) => {
-                    let first = rest[0].first;
+                    let first = rest[0].first_key;
                     let node = Arc::new(TreeNode::Internal(rest));
-                    InsertOutcome::Split { rest: TreeBranch { first, node }, sequential }
+                    InsertOutcome::Split { rest: TreeBranch { first_key: first, node }, sequential }
                 }
                 None => InsertOutcome::Added,
             }
@@ -263,8 +270,8 @@ fn remove<E: TableEntry>(node: &mut Arc<TreeNode<E>>, key: E::Key) -> Option<E> 
         TreeNode::Internal(branches) => {
             let index = branch_index(branches, key);
             let removed = remove(&mut branches[index].node, key);
-            match branches[index].node.first() {
-                Some(first) => branches[index].first = first,
+            match branches[index].node.first_key() {
+                Some(first) => branches[index].first_key = first,
                 None => drop(branches.remove(index)),
             }
             // Merge an underfull node with a sibling.
@@ -313,7 +320,7 @@ fn search_page<E: TableEntry>(
 
 #[inline]
 fn branch_index<E: TableEntry>(branches: &[TreeBranch<E>], key: E::Key) -> usize {
-    branches.partition_point(|branch| branch.first <= key).saturating_sub(1)
+    branches.partition_point(|branch| branch.first_key <= key).saturating_sub(1)
 }
 
 /// Returns the node for writing. If views share the node, it is copied first.
@@ -327,7 +334,7 @@ pub(crate) struct TableIter<'a, E: TableEntry> {
     table: &'a PagedTable<E>,
     page: std::slice::Iter<'a, E>,
     /// The first key of the next page.
-    next: Option<E::Key>,
+    next_page_key: Option<E::Key>,
 }
 
 impl<'a, E: TableEntry> Iterator for TableIter<'a, E> {
@@ -339,9 +346,10 @@ impl<'a, E: TableEntry> Iterator for TableIter<'a, E> {
         if let Some(entry) = self.page.next() {
             return Some(entry);
         }
-        let PageSearch { page, next, .. } = self.table.root.find_page(self.next?);
+        let PageSearch { page, next_page_key: next, .. } =
+            self.table.root.find_page(self.next_page_key?);
         self.page = page.iter();
-        self.next = next;
+        self.next_page_key = next;
         self.page.next()
     }
 }
@@ -350,19 +358,19 @@ impl<'a, E: TableEntry> Iterator for TableIter<'a, E> {
 pub(crate) struct LookupCursor<'a, E: TableEntry> {
     table: &'a PagedTable<E>,
     page: &'a [E],
-    next: usize,
+    next_index: usize,
 }
 
 impl<'a, E: TableEntry> LookupCursor<'a, E> {
     #[inline]
     pub fn get(&mut self, key: E::Key) -> Option<&'a E> {
-        if self.page.get(self.next).is_none_or(|entry| entry.key() != key) {
-            let PageSearch { page, first, .. } = self.table.root.find_page(key);
-            self.next = search_page(page, first, key).ok()?;
+        if self.page.get(self.next_index).is_none_or(|entry| entry.key() != key) {
+            let PageSearch { page, first_key: first, .. } = self.table.root.find_page(key);
+            self.next_index = search_page(page, first, key).ok()?;
             self.page = page;
         }
-        self.next += 1;
-        self.page.get(self.next - 1)
+        self.next_index += 1;
+        self.page.get(self.next_index - 1)
     }
 }
 

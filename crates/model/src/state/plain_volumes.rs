@@ -15,10 +15,10 @@ impl State {
     /// Whether any service has stored data in a plain volume of this name.
     pub(crate) fn has_plain_data(&self, volume: &str) -> bool {
         let first = PlainPart { volume: volume.to_owned(), service: String::new(), slot: 0 };
-        self.volume_parts_from(&first).next().is_some_and(|(part, _)| part.volume == volume)
+        self.plain_parts_from(&first).next().is_some_and(|(part, _)| part.volume == volume)
     }
 
-    pub(crate) fn recorded_home(&self, part: &PlainPart) -> Option<NodeId> {
+    pub(crate) fn stored_plain_home(&self, part: &PlainPart) -> Option<NodeId> {
         self.tables.volume_homes.get(part).copied()
     }
 
@@ -29,7 +29,7 @@ impl State {
     }
 
     /// Returns the recorded parts in key order, beginning at `part`.
-    pub(crate) fn volume_parts_from<'a>(
+    pub(crate) fn plain_parts_from<'a>(
         &'a self,
         part: &'a PlainPart,
     ) -> impl Iterator<Item = (&'a PlainPart, NodeId)> {
@@ -41,7 +41,7 @@ impl State {
     }
 
     /// Forgets the parts on a removed node, whose data is permanently unreachable.
-    pub(crate) fn forget_volumes_of(&mut self, node: NodeId) {
+    pub(crate) fn remove_plain_parts_on(&mut self, node: NodeId) {
         let homes = std::mem::take(&mut self.tables.volume_homes);
         self.tables.volume_homes = homes.into_iter().filter(|(_, home)| *home != node).collect();
     }

@@ -12,7 +12,7 @@ impl State {
         self.tables.queue.values().map(Arc::as_ref)
     }
 
-    pub fn queued(&self, service: &str) -> Option<&QueuedChange> {
+    pub fn queued_change(&self, service: &str) -> Option<&QueuedChange> {
         self.tables.queue.get(service).map(Arc::as_ref)
     }
 
@@ -23,11 +23,11 @@ impl State {
     }
 
     pub(crate) fn put_queued(&mut self, queued: QueuedChange) {
-        self.volume_tables_mut().queue.insert(queued.name().to_owned(), Arc::new(queued));
+        self.tables_mut_marking_volumes().queue.insert(queued.name().to_owned(), Arc::new(queued));
     }
 
     pub(crate) fn remove_queued(&mut self, service: &str) {
-        self.volume_tables_mut().queue.remove(service);
+        self.tables_mut_marking_volumes().queue.remove(service);
         self.set_queued_routing(service, None);
     }
 

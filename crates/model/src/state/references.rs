@@ -1,6 +1,7 @@
 //! Indexes of the services that refer to each volume, secret and config.
 //!
-//! They cover every stored revision, and removed services too. Callers apply their own, narrower rule to the result.
+//! The indexes cover every stored revision, including the revisions of removed services. A caller that needs only
+//! current references must filter the result.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,12 +38,12 @@ impl ReferenceIndex {
         let is_referenced = self.files.range((key, MIN_ID)..=(key, MAX_ID)).next().is_some();
         let versions = self.old_versions.range((key, String::new(), FileKind::Secret)..);
         for version in versions.take_while(|version| version.0 == key) {
-            set_member(&mut self.unreferenced, version.clone(), !is_referenced);
+            insert_or_remove(&mut self.unreferenced, version.clone(), !is_referenced);
         }
     }
 }
 
-fn set_member<T: Ord + Clone>(set: &mut OrdSet<T>, value: T, is_member: bool) {
+fn insert_or_remove<T: Ord + Clone>(set: &mut OrdSet<T>, value: T, is_member: bool) {
     if is_member {
         set.insert(value);
     } else {
@@ -78,15 +79,15 @@ impl State {
     }
 
     /// Adds the references of a service to the indexes, or removes them.
-    pub(super) fn index_references(&mut self, service: &Service, is_stored: bool) {
+    pub(super) fn index_references(&mut self, service: &Service, is_added: bool) {
         for task in service.revisions.values().map(|revision| &revision.task) {
             for volume in task.volumes() {
                 let volumes = &mut Arc::make_mut(&mut self.references).volumes;
-                set_member(volumes, (volume.to_owned(), service.id), is_stored);
+                insert_or_remove(volumes, (volume.to_owned(), service.id), is_added);
             }
-            for key in task.container.options.files.iter().map(FileReference::key) {
+            for key in task.container.options.files.iter().map(FileReference::content_key) {
                 let references = Arc::make_mut(&mut self.references);
-                set_member(&mut references.files, (key, service.id), is_stored);
+                insert_or_remove(&mut references.files, (key, service.id), is_added);
                 references.update_unreferenced(key);
             }
         }
@@ -98,11 +99,11 @@ impl State {
         kind: FileKind,
         name: &str,
         file: &StoredFile,
-        is_stored: bool,
+        is_added: bool,
     ) {
         let references = Arc::make_mut(&mut self.references);
         let bytes: usize = file.contents.values().map(|content| content.expose().len()).sum();
-        if is_stored {
+        if is_added {
             references.file_bytes += bytes;
         } else {
             references.file_bytes -= bytes;
@@ -111,7 +112,7 @@ impl State {
             let key = (file.id, *number);
             let version = (key, name.to_owned(), kind);
             references.unreferenced.remove(&version);
-            set_member(&mut references.old_versions, version, is_stored);
+            insert_or_remove(&mut references.old_versions, version, is_added);
             references.update_unreferenced(key);
         }
     }

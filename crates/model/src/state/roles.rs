@@ -7,14 +7,14 @@ use crate::node::Node;
 
 impl State {
     /// Whether a manager has the address of this worker.
-    pub(super) fn has_manager_at(&self, node: &Node) -> bool {
+    pub(super) fn shares_host_with_manager(&self, node: &Node) -> bool {
         let mut managers = self.cluster().into_iter().flat_map(|cluster| cluster.managers.values());
         managers.any(|manager| manager.has_ip(&node.description.address))
     }
 
     /// Recomputes `Node::is_beside_manager` after managers were added or removed, or changed their address.
-    pub(crate) fn derive_roles(&mut self) {
-        let is_stale = |node: &&Node| node.is_beside_manager != self.has_manager_at(node);
+    pub(crate) fn update_manager_colocation(&mut self) {
+        let is_stale = |node: &&Node| node.is_beside_manager != self.shares_host_with_manager(node);
         let stale: Vec<Node> = self.nodes().filter(is_stale).cloned().collect();
         for mut node in stale {
             node.is_beside_manager = !node.is_beside_manager;

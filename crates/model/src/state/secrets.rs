@@ -33,7 +33,7 @@ impl State {
         }
     }
 
-    pub(super) fn index_files(&mut self) {
+    pub(super) fn index_all_files(&mut self) {
         for (kind, name, file) in self.clone().files() {
             self.index_file(kind, name, file, true);
         }

@@ -55,8 +55,9 @@ impl TableEntry for SlotEntry {
     }
 }
 
-/// An entry of the index of tasks by node. It includes the service, because a node that goes up or down affects
-/// services. Looking up hundreds of tasks to find them would be too slow for a thousand such nodes a second.
+/// An entry of the index of tasks by node. It includes the task's service, so that the services affected by a node
+/// going up or down can be found without looking up its hundreds of tasks. The lookups would be too slow when a
+/// thousand nodes change state each second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct NodeTaskEntry {
     node: NodeId,
@@ -276,8 +277,11 @@ impl State {
         let waiting = tasks().filter(|task| IndexKeys::from_task(task).is_unassigned);
         self.unassigned = waiting.map(|task| task.id).collect();
         let mut usage: BTreeMap<NodeId, ReservedUsage> = BTreeMap::new();
-        for held in tasks().filter_map(|task| IndexKeys::from_task(task).reservation) {
-            usage.entry(held.node).or_default().add(self.reserved_resources(held), held.stopping);
+        for reservation in tasks().filter_map(|task| IndexKeys::from_task(task).reservation) {
+            usage
+                .entry(reservation.node)
+                .or_default()
+                .add(self.reserved_resources(reservation), reservation.stopping);
         }
         self.usage =
             usage.into_iter().map(|(node, usage)| NodeUsageEntry { node, usage }).collect();
@@ -308,18 +312,22 @@ impl State {
         if reservation(old) == reservation(new) {
             return;
         }
-        if let Some(held) = reservation(old) {
-            let resources = self.reserved_resources(held);
-            self.change_usage(held.node, |usage| usage.subtract(resources, held.stopping));
+        if let Some(task_reservation) = reservation(old) {
+            let resources = self.reserved_resources(task_reservation);
+            self.change_usage(task_reservation.node, |usage| {
+                usage.subtract(resources, task_reservation.stopping)
+            });
         }
-        if let Some(held) = reservation(new) {
-            let resources = self.reserved_resources(held);
-            self.change_usage(held.node, |usage| usage.add(resources, held.stopping));
+        if let Some(task_reservation) = reservation(new) {
+            let resources = self.reserved_resources(task_reservation);
+            self.change_usage(task_reservation.node, |usage| {
+                usage.add(resources, task_reservation.stopping)
+            });
         }
     }
 
     fn change_usage(&mut self, node: NodeId, change: impl FnOnce(&mut ReservedUsage)) {
-        let mut usage = self.usage(node);
+        let mut usage = self.node_usage(node);
         let before = usage.tasks;
         change(&mut usage);
         // An empty usage has no entry. Otherwise, equal states could compare as different.
@@ -336,9 +344,9 @@ impl State {
 
     /// Returns the resources that the task's revision reserves. Revisions outlive their tasks, so the result is the
     /// same when the task is inserted and when it is removed.
-    fn reserved_resources(&self, held: TaskReservation) -> Resources {
-        self.service(held.service)
-            .and_then(|service| service.task_spec(held.revision))
+    fn reserved_resources(&self, task_reservation: TaskReservation) -> Resources {
+        self.service(task_reservation.service)
+            .and_then(|service| service.task_spec(task_reservation.revision))
             .map(|spec| spec.reservations)
             .unwrap_or_default()
     }

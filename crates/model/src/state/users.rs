@@ -33,8 +33,8 @@ impl State {
         self.tables.users.shared
     }
 
-    /// Whether an admin certificate with this id is valid. `user` is `None` for the shared certificate, which has no
-    /// name.
+    /// Whether an admin certificate with this id is valid. `user` is `None` for the shared admin certificate, which
+    /// belongs to no user. Until that certificate is first replaced, any id is valid for it.
     pub fn is_valid_admin(&self, user: Option<&str>, id: &str) -> bool {
         let expected = match user {
             Some(name) => self.user(name).map(|user| user.id),
@@ -61,7 +61,7 @@ impl State {
         index: u64,
         edit: impl FnOnce(&mut UserTables) -> T,
     ) -> T {
-        let users = Arc::make_mut(&mut self.volume_tables_mut().users);
+        let users = Arc::make_mut(&mut self.tables_mut_marking_volumes().users);
         users.version = index;
         edit(users)
     }

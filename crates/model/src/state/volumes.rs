@@ -23,7 +23,7 @@ impl State {
     }
 
     /// Returns the tables for a write that sets [`Tables::has_had_volumes`].
-    pub(super) fn volume_tables_mut(&mut self) -> &mut Tables {
+    pub(super) fn tables_mut_marking_volumes(&mut self) -> &mut Tables {
         self.tables.has_had_volumes = true;
         &mut self.tables
     }
@@ -80,7 +80,7 @@ impl State {
 
     pub(crate) fn put_volume(&mut self, name: &str, volume: Volume) {
         self.index_volume_bytes(name, false);
-        self.volume_tables_mut().volumes.insert(name.to_owned(), Arc::new(volume));
+        self.tables_mut_marking_volumes().volumes.insert(name.to_owned(), Arc::new(volume));
         self.index_volume_bytes(name, true);
     }
 
@@ -136,9 +136,10 @@ impl State {
         }
     }
 
-    /// Sets the backup target during a recovery. This state was just read from `target`, so the backups that it lists
-    /// are there too. The credentials may not match that target, which must not prevent the recovery.
-    pub fn relocate_backups(&mut self, target: String) {
+    /// Sets the backup target during a recovery. This state was just read from `target`, so the backups that the state
+    /// lists are there too, and their records are kept. The stored credentials may not match the new target; they are
+    /// not validated, because that could prevent the recovery.
+    pub fn set_backup_target(&mut self, target: String) {
         self.edit_data_settings(|settings| settings.backup_to = target);
     }
 
@@ -157,19 +158,19 @@ impl State {
 
     pub(crate) fn remove_volume(&mut self, name: &str) {
         self.index_volume_bytes(name, false);
-        self.volume_tables_mut().volumes.remove(name);
+        self.tables_mut_marking_volumes().volumes.remove(name);
     }
 
     /// Returns the disk space that sized volumes reserve on a node. This is evaluated for each candidate node of a new
     /// volume.
-    pub fn volume_bytes(&self, node: NodeId) -> u128 {
+    pub fn reserved_volume_bytes(&self, node: NodeId) -> u128 {
         self.volume_bytes.get(&node).copied().unwrap_or_default()
     }
 
     /// Returns the disk space that is left for sized volumes on a node, or `None` if its worker reports no capacity.
     pub fn free_volume_bytes(&self, node: &Node) -> Option<u128> {
         let capacity = u128::from(node.description.worker.volume_capacity_bytes?);
-        Some(capacity.saturating_sub(self.volume_bytes(node.id)))
+        Some(capacity.saturating_sub(self.reserved_volume_bytes(node.id)))
     }
 
     pub(super) fn index_volumes(&mut self) {
@@ -178,19 +179,19 @@ impl State {
     }
 
     /// Adds the size of a volume to the totals of its nodes, or subtracts it before the volume changes.
-    fn index_volume_bytes(&mut self, name: &str, is_stored: bool) {
+    fn index_volume_bytes(&mut self, name: &str, is_added: bool) {
         let Some(volume) = self.volume(name).filter(|volume| volume.spec.size_bytes > 0) else {
             return;
         };
         let (bytes, parts) = (volume.spec.size_bytes, volume.parts.clone());
-        parts.values().for_each(|part| self.index_part_bytes(part, bytes, is_stored));
+        parts.values().for_each(|part| self.index_part_bytes(part, bytes, is_added));
     }
 
-    fn index_part_bytes(&mut self, part: &Part, bytes: u64, is_stored: bool) {
+    fn index_part_bytes(&mut self, part: &Part, bytes: u64, is_added: bool) {
         let bytes = u128::from(bytes);
-        for node in part.image_nodes() {
-            let current = self.volume_bytes(node);
-            match if is_stored { current + bytes } else { current - bytes } {
+        for node in part.disk_image_nodes() {
+            let current = self.reserved_volume_bytes(node);
+            match if is_added { current + bytes } else { current - bytes } {
                 0 => self.volume_bytes.remove(&node),
                 total => self.volume_bytes.insert(node, total),
             };
@@ -198,11 +199,11 @@ impl State {
     }
 
     pub(crate) fn request_discard(&mut self, node: NodeId, copy: PartCopy, at_ms: u64) {
-        self.volume_tables_mut().discards.insert((node, copy), at_ms);
+        self.tables_mut_marking_volumes().discards.insert((node, copy), at_ms);
     }
 
     pub(crate) fn confirm_discard(&mut self, node: NodeId, copy: &PartCopy) {
-        self.volume_tables_mut().discards.remove(&(node, copy.clone()));
+        self.tables_mut_marking_volumes().discards.remove(&(node, copy.clone()));
     }
 }
 
@@ -231,7 +232,8 @@ fn worker_fields(part: &Part) -> impl PartialEq {
     } = part;
     // The final pass of a transfer starts once no task has the part attached.
     let is_released = part.is_closed() && !part.is_attached();
-    // The size and the number of snapshots are sent along with the part's first task.
+    // Workers receive the volume's size and snapshot count along with the part's first task, so the first write is a
+    // change.
     let is_in_use = part.is_btrfs() && *written;
     let copies = (second, replacement, snapshots, asides, removed_asides);
     let protection = (copies, restore, &backups.run, lost, is_in_use);

@@ -1,5 +1,5 @@
-//! The typed conditions of a task. Code bases its decisions on these. The message and error of a status are only for
-//! humans.
+//! The typed conditions of a task. Decisions in code use these conditions, because the message and error of a status
+//! are only for humans.
 
 use std::sync::Arc;
 
@@ -119,7 +119,7 @@ pub struct ClosedPorts {
     pub open: Vec<u16>,
     /// The closed targets of published ports and routes. Workers list them only if several ports are closed.
     pub targets: Vec<u16>,
-    /// The target of routes without a port, if it is one of several closed ports.
+    /// The container port to which routes without an explicit port forward, if it is one of several closed ports.
     pub default_target: Option<u16>,
 }
 
@@ -215,14 +215,15 @@ impl Task {
         // Only workers know the default port, which depends on the image. A closed port is assumed to be the default
         // port if no published port and no route names it.
         let mut published = service.ports.iter().chain(&service.spec.task.host_ports);
-        let is_named = published
+        let is_explicit_port = published
             .any(|port| (port.protocol, port.target) == (TransportProtocol::Tcp, closed.first))
             || service.routes().iter().any(|route| route.port == closed.first);
-        if route_port == closed.first || (route_port == 0 && !is_named) {
+        if route_port == closed.first || (route_port == 0 && !is_explicit_port) {
             return Some(closed.first);
         }
         // Workers before 0.4.0 report only the first closed port, but a complete list of open ports reveals the others.
-        let is_complete = closed.open.len() < MAX_OPEN_PORTS && !closed.is_loopback_only;
-        (is_complete && route_port != 0 && !closed.open.contains(&route_port)).then_some(route_port)
+        let lists_all_open_ports = closed.open.len() < MAX_OPEN_PORTS && !closed.is_loopback_only;
+        (lists_all_open_ports && route_port != 0 && !closed.open.contains(&route_port))
+            .then_some(route_port)
     }
 }

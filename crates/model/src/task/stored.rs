@@ -1,4 +1,5 @@
-//! The positional layout of a task, which is frozen. Newer fields are stored in the extension of `format::bulk`.
+//! The stored layout of a task. Its fields are identified by position, so the layout is frozen. `format::bulk` stores
+//! newer fields separately.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -59,10 +60,10 @@ impl Serialize for Task {
             reason: Cow::Borrowed(&self.reason),
             not_before_ms: self.extras.not_before_ms,
             restarts: self.restarts,
-            withdrawn: self.withdrawn,
+            withdrawn: self.withdrawn_index,
             status: Cow::Borrowed(&self.status),
-            target: self.extras.target,
-            beside: self.extras.beside,
+            target: self.extras.pinned_node,
+            beside: self.extras.overlaps_with,
             generic: Cow::Borrowed(&self.extras.generic),
         };
         stored.serialize(serializer)
@@ -83,12 +84,12 @@ impl<'de> Deserialize<'de> for Task {
             desired: stored.desired,
             reason: stored.reason.into_owned(),
             restarts: stored.restarts,
-            withdrawn: stored.withdrawn,
+            withdrawn_index: stored.withdrawn,
             status: stored.status.into_owned(),
             extras: Sparse::new(TaskExtras {
                 not_before_ms: stored.not_before_ms,
-                target: stored.target,
-                beside: stored.beside,
+                pinned_node: stored.target,
+                overlaps_with: stored.beside,
                 generic: stored.generic.into_owned(),
             }),
         })
@@ -106,7 +107,7 @@ impl Serialize for TaskStatus {
             oom: self.oom,
             started_at_ms: self.started_at_ms,
             ready: self.ready,
-            readiness: self.readiness,
+            readiness: self.readiness_seq,
         };
         stored.serialize(serializer)
     }
@@ -121,7 +122,7 @@ impl<'de> Deserialize<'de> for TaskStatus {
             oom: stored.oom,
             started_at_ms: stored.started_at_ms,
             ready: stored.ready,
-            readiness: stored.readiness,
+            readiness_seq: stored.readiness,
             details: Sparse::new(StatusDetails {
                 message: stored.message,
                 error: stored.error,

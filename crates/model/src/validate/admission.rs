@@ -25,8 +25,8 @@ pub fn admission(before: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(),
     check_string_sizes(before, container)
 }
 
-/// Checks the access level (*scope*) in the Docker API label. Older releases store any value, and an unknown value
-/// grants nothing.
+/// Checks the access level (*scope*) in the Docker API label. Older releases accepted any value, so an unknown value
+/// that is already stored is tolerated. It grants no access.
 fn check_docker_scope(
     before: Option<&ServiceSpec>,
     spec: &ServiceSpec,
@@ -63,11 +63,11 @@ fn duplicate_target(container: &ContainerSpec) -> Option<(String, &str)> {
     let files = files.map(|(index, file)| (format!("options.files[{index}].target"), &file.target));
     let socket = container.options.docker_socket.iter();
     let socket = socket.map(|socket| ("options.docker_socket.target".to_owned(), &socket.target));
-    let mut taken = BTreeSet::new();
+    let mut seen_targets = BTreeSet::new();
     mounts.chain(files).chain(socket).map(|(field, target)| (field, target.as_str())).find(
         |(_, target)| {
             let parts = target.split('/').filter(|part| !matches!(*part, "" | "."));
-            !taken.insert(parts.collect::<Vec<_>>())
+            !seen_targets.insert(parts.collect::<Vec<_>>())
         },
     )
 }

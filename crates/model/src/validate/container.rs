@@ -28,14 +28,17 @@ pub(super) fn container(spec: &ContainerSpec) -> Result<(), ValidationError> {
     {
         return invalid("image", format!("`{}` is not an image reference", excerpt(&spec.image)));
     }
-    let arguments: usize = spec.entrypoint.iter().chain(&spec.args).map(|a| a.len() + 1).sum();
-    if arguments > ARGUMENT_BYTES_MAX {
-        return invalid("args", format!("are {arguments} bytes, more than {ARGUMENT_BYTES_MAX}"));
+    let argument_bytes: usize = spec.entrypoint.iter().chain(&spec.args).map(|a| a.len() + 1).sum();
+    if argument_bytes > ARGUMENT_BYTES_MAX {
+        return invalid(
+            "args",
+            format!("are {argument_bytes} bytes, more than {ARGUMENT_BYTES_MAX}"),
+        );
     }
     if spec.entrypoint.iter().chain(&spec.args).any(|a| a.contains('\0')) {
         return invalid("args", "contain a NUL byte");
     }
-    environment(&spec.env)?;
+    check_environment(&spec.env)?;
     labels("container_labels", spec.labels.iter())?;
     if let Some(workdir) = &spec.workdir {
         check_absolute_path("workdir", workdir)?;
@@ -48,7 +51,7 @@ pub(super) fn container(spec: &ContainerSpec) -> Result<(), ValidationError> {
         return invalid("user", format!("`{}` is not USER[:GROUP]", excerpt(user)));
     }
     if let Some(hostname) = &spec.hostname {
-        name("hostname", &template::sample_hostname(hostname)).map_err(|invalid| {
+        name("hostname", &template::expand_sample_hostname(hostname)).map_err(|invalid| {
             // The error quotes the sample expansion, so add the template that the user wrote.
             let problem = format!("`{}`: {}", excerpt(hostname), invalid.problem);
             if hostname.contains("{{") { ValidationError { problem, ..invalid } } else { invalid }
@@ -68,7 +71,7 @@ pub(super) fn container(spec: &ContainerSpec) -> Result<(), ValidationError> {
     if spec.stop_grace_period_ms > DURATION_MAX_MS {
         return invalid("stop_grace_period", "is longer than 7 days");
     }
-    mounts(spec)
+    check_mounts(spec)
 }
 
 /// Whether the runtime supports this signal: a name in any case, with or without `SIG`, or a number from 1 to 64.
@@ -88,7 +91,7 @@ fn is_signal(text: &str) -> bool {
     }
 }
 
-fn environment(env: &[(String, String)]) -> Result<(), ValidationError> {
+fn check_environment(env: &[(String, String)]) -> Result<(), ValidationError> {
     let bytes: usize = env.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
     if bytes > ENVIRONMENT_BYTES_MAX {
         let problem = format!(
@@ -107,7 +110,7 @@ fn environment(env: &[(String, String)]) -> Result<(), ValidationError> {
     Ok(())
 }
 
-fn mounts(spec: &ContainerSpec) -> Result<(), ValidationError> {
+fn check_mounts(spec: &ContainerSpec) -> Result<(), ValidationError> {
     if spec.mounts.len() > LIST_MAX {
         return invalid("mounts", format!("are more than {LIST_MAX}"));
     }

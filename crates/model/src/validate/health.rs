@@ -15,20 +15,20 @@ pub(super) fn health(health: &HealthSpec) -> Result<(), ValidationError> {
     let HealthSpec { ignore_image: _, startup, liveness, readiness } = health;
     for (kind, spec) in [("startup", startup), ("liveness", liveness), ("readiness", readiness)] {
         if let Some(spec) = spec {
-            probe(&format!("health.{kind}"), spec)?;
+            check_probe(&format!("health.{kind}"), spec)?;
         }
     }
     Ok(())
 }
 
-fn probe(field: &str, probe: &Probe) -> Result<(), ValidationError> {
+fn check_probe(field: &str, probe: &Probe) -> Result<(), ValidationError> {
     let Probe { check, interval_ms, timeout_ms, retries, start_period_ms, start_interval_ms } =
         probe;
     match check {
-        ProbeAction::Exec(command) => exec(field, command)?,
+        ProbeAction::Exec(command) => check_command(field, command)?,
         ProbeAction::Http { port, path } => {
             check_port(field, *port)?;
-            http_path(field, path)?;
+            check_http_path(field, path)?;
         }
         ProbeAction::Tcp { port } => check_port(field, *port)?,
     }
@@ -44,7 +44,7 @@ fn probe(field: &str, probe: &Probe) -> Result<(), ValidationError> {
     Ok(())
 }
 
-fn exec(field: &str, command: &[String]) -> Result<(), ValidationError> {
+fn check_command(field: &str, command: &[String]) -> Result<(), ValidationError> {
     let field = || format!("{field}.exec");
     if command.first().is_none_or(String::is_empty) {
         return invalid(field(), "names no program; write for example wget -q -O - localhost:80");
@@ -68,7 +68,7 @@ fn check_port(field: &str, port: u16) -> Result<(), ValidationError> {
     Ok(())
 }
 
-fn http_path(field: &str, path: &str) -> Result<(), ValidationError> {
+fn check_http_path(field: &str, path: &str) -> Result<(), ValidationError> {
     let field = format!("{field}.path");
     if !path.starts_with('/') {
         let problem =

@@ -65,7 +65,7 @@ pub fn routing(spec: &ServiceSpec, routing: &RoutingSpec) -> Result<(), Validati
         }
         earlier.push(new);
     }
-    routing.scaling.map_or(Ok(()), |autoscaling| scaling(spec, routes, autoscaling))
+    routing.scaling.map_or(Ok(()), |autoscaling| check_autoscaling(spec, routes, autoscaling))
 }
 
 fn estimated_size(route: &Route) -> usize {
@@ -75,7 +75,7 @@ fn estimated_size(route: &Route) -> usize {
     texts.map(|text| text.len() + 8).sum::<usize>() + route.allow.len() * 48
 }
 
-fn scaling(
+fn check_autoscaling(
     spec: &ServiceSpec,
     routes: &[Route],
     scaling: AutoscalePolicy,
@@ -103,7 +103,7 @@ fn scaling(
 /// Validates a single route. Errors name the fields by their keys in `--route`.
 pub fn route(route: &Route) -> Result<(), ValidationError> {
     host("host", &route.host)?;
-    path(&route.path)?;
+    check_path(&route.path)?;
     if route.tls == RouteTls::Internal && !route.is_https() {
         return invalid("tls", format!("`{}` is served in clear only; leave this out", route.host));
     }
@@ -125,14 +125,14 @@ pub fn route(route: &Route) -> Result<(), ValidationError> {
     if let Some((field, length)) = lengths.into_iter().find(|(_, length)| *length > LIST_MAX) {
         return invalid(field, format!("has {length} entries; at most {LIST_MAX}"));
     }
-    route.auth.iter().try_for_each(|entry| login(entry))?;
-    headers("request-header", &route.request_headers)?;
+    route.auth.iter().try_for_each(|entry| check_login(entry))?;
+    check_headers("request-header", &route.request_headers)?;
     if route.request_headers.get("host").is_some_and(|host| host.trim().is_empty()) {
         let problem =
             "`host` cannot be removed, since HTTP requires it; give it a value or leave it out";
         return invalid("request-header", problem);
     }
-    headers("response-header", &route.response_headers)
+    check_headers("response-header", &route.response_headers)
 }
 
 /// Validates the host of a route: a name, a wildcard or an IP address.
@@ -166,7 +166,7 @@ pub fn host(field: &str, host: &str) -> Result<(), ValidationError> {
     invalid(field, format!("`{}` is no host name; {advice}", excerpt(host)))
 }
 
-fn path(path: &str) -> Result<(), ValidationError> {
+fn check_path(path: &str) -> Result<(), ValidationError> {
     // These are the segment characters of RFC 3986 without escapes and parameters, which applications interpret
     // inconsistently.
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._~!$&'()+,=:@".contains(c);
@@ -184,7 +184,7 @@ fn path(path: &str) -> Result<(), ValidationError> {
 
 /// Validates a `USER:HASH` entry. The error never quotes it, because the user may have typed a password instead of its
 /// hash.
-fn login(login: &str) -> Result<(), ValidationError> {
+fn check_login(login: &str) -> Result<(), ValidationError> {
     let (user, hash) = login.split_once(':').unwrap_or_default();
     let is_printable = |text: &str| !text.is_empty() && !text.contains(char::is_control);
     let is_supported_hash = match hash.split('$').collect::<Vec<_>>()[..] {
@@ -206,7 +206,7 @@ fn login(login: &str) -> Result<(), ValidationError> {
     invalid("auth", problem)
 }
 
-fn headers(field: &str, headers: &BTreeMap<String, String>) -> Result<(), ValidationError> {
+fn check_headers(field: &str, headers: &BTreeMap<String, String>) -> Result<(), ValidationError> {
     for (name, value) in headers {
         let is_allowed =
             |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "!#$%&'*+-.^_`|~".contains(c);

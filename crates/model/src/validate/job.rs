@@ -9,7 +9,7 @@ use crate::spec::{JobPolicy, JobSchedule, ServiceMode, ServiceSpec};
 const CRON_BYTES_MAX: usize = 256;
 const TIME_ZONE_BYTES_MAX: usize = 64;
 /// Maximum number of successful launches, and of failed launches, that a schedule can keep.
-const KEEP_MAX: u32 = 100;
+const KEPT_LAUNCHES_MAX: u32 = 100;
 const YEAR_MS: u64 = 365 * DAY_MS;
 const SECOND_MS: u64 = 1_000;
 
@@ -53,12 +53,12 @@ pub(super) fn policy(spec: &ServiceSpec) -> Result<(), ValidationError> {
         check_duration("job.max_run_duration", max_duration, SECOND_MS, YEAR_MS, "1h")?;
     }
     match job_schedule {
-        Some(job_schedule) => schedule(spec, job_schedule),
+        Some(job_schedule) => check_schedule(spec, job_schedule),
         None => Ok(()),
     }
 }
 
-fn schedule(spec: &ServiceSpec, schedule: &JobSchedule) -> Result<(), ValidationError> {
+fn check_schedule(spec: &ServiceSpec, schedule: &JobSchedule) -> Result<(), ValidationError> {
     if spec.name.len() > MAX_SCHEDULED_NAME_LEN {
         let problem = format!(
             "is {} characters long; a scheduled service's has at most {MAX_SCHEDULED_NAME_LEN}, \
@@ -85,8 +85,8 @@ fn schedule(spec: &ServiceSpec, schedule: &JobSchedule) -> Result<(), Validation
         check_duration(field, deadline, SECOND_MS, DURATION_MAX_MS, "5m")?;
     }
     for (field, keep) in [("keep_succeeded", keep_succeeded), ("keep_failed", keep_failed)] {
-        if *keep > KEEP_MAX {
-            let problem = format!("{keep} is more than {KEEP_MAX}; write for example 3");
+        if *keep > KEPT_LAUNCHES_MAX {
+            let problem = format!("{keep} is more than {KEPT_LAUNCHES_MAX}; write for example 3");
             return invalid(format!("job.schedule.{field}"), problem);
         }
     }

@@ -146,10 +146,14 @@ pub(super) fn options(options: &ContainerOptions) -> Result<(), ValidationError>
         check_word(field, value)
     })?;
     networks(&options.networks)?;
-    check_each("options.hosts", &options.hosts, host)?;
+    check_each("options.hosts", &options.hosts, check_extra_host)?;
     files(&options.files)?;
     if let Some(socket) = &options.docker_socket {
-        file_path("options.docker_socket.target", &socket.target, DockerSocket::DEFAULT_TARGET)?;
+        check_file_path(
+            "options.docker_socket.target",
+            &socket.target,
+            DockerSocket::DEFAULT_TARGET,
+        )?;
     }
     check_each("options.groups", &options.groups, |field, value| check_word(field, value))?;
     if !(-1000..=1000).contains(&options.oom_score_adj) {
@@ -163,17 +167,17 @@ pub(super) fn options(options: &ContainerOptions) -> Result<(), ValidationError>
     if options.log.max_size_bytes != 0 && options.log.max_size_bytes < 4096 {
         return invalid("options.log", "max-size is less than 4k; write for example 10m");
     }
-    image_check(&options.image_check)
+    check_health_overrides(&options.image_check)
 }
 
 fn files(files: &[FileReference]) -> Result<(), ValidationError> {
     check_each("options.files", files, |field, file| {
         name(&format!("{field}.name"), &file.name)?;
         if !file.variable.is_empty() {
-            return variable(&format!("{field}.variable"), file, files);
+            return check_file_variable(&format!("{field}.variable"), file, files);
         }
         let example = format!("/run/secrets/{}", file.name);
-        file_path(&format!("{field}.target"), &file.target, &example)?;
+        check_file_path(&format!("{field}.target"), &file.target, &example)?;
         if file.mode > 0o7777 {
             return invalid(format!("{field}.mode"), "is not 0 to 7777; write for example 0400");
         }
@@ -189,7 +193,7 @@ fn files(files: &[FileReference]) -> Result<(), ValidationError> {
     })
 }
 
-fn file_path(field: &str, target: &str, example: &str) -> Result<(), ValidationError> {
+fn check_file_path(field: &str, target: &str, example: &str) -> Result<(), ValidationError> {
     let path = Path::new(target);
     let is_normalized = path.components().all(|part| part != Component::ParentDir);
     if !path.is_absolute() || path.file_name().is_none() || !is_normalized {
@@ -202,7 +206,7 @@ fn file_path(field: &str, target: &str, example: &str) -> Result<(), ValidationE
     check_text(field, target)
 }
 
-fn variable(
+fn check_file_variable(
     field: &str,
     file: &FileReference,
     files: &[FileReference],
@@ -314,7 +318,10 @@ fn networks(networks: &[AttachmentSpec]) -> Result<(), ValidationError> {
     })
 }
 
-fn host(field: &str, ExtraHost { name: host, address }: &ExtraHost) -> Result<(), ValidationError> {
+fn check_extra_host(
+    field: &str,
+    ExtraHost { name: host, address }: &ExtraHost,
+) -> Result<(), ValidationError> {
     name(field, host)?;
     if address != "host-gateway" && address.parse::<IpAddr>().is_err() {
         let problem = format!("`{}` is not an IP address or host-gateway", excerpt(address));
@@ -356,19 +363,19 @@ fn security_opt(field: &str, option: &str) -> Result<(), ValidationError> {
     invalid(field, format!("`{}` is unknown; use {known}", excerpt(option)))
 }
 
-fn image_check(times: &HealthCheckOverrides) -> Result<(), ValidationError> {
+fn check_health_overrides(overrides: &HealthCheckOverrides) -> Result<(), ValidationError> {
     let max = super::DURATION_MAX_MS;
     let durations = [
-        ("interval", times.interval_ms, 1),
-        ("timeout", times.timeout_ms, 1),
-        ("start_period", times.start_period_ms, 0),
-        ("start_interval", times.start_interval_ms, 1),
+        ("interval", overrides.interval_ms, 1),
+        ("timeout", overrides.timeout_ms, 1),
+        ("start_period", overrides.start_period_ms, 0),
+        ("start_interval", overrides.start_interval_ms, 1),
     ];
     for (name, ms, min) in durations {
         let field = format!("options.image_check.{name}");
         ms.map_or(Ok(()), |ms| check_duration(&field, ms, min, max, "30s"))?;
     }
-    if times.retries == Some(0) {
+    if overrides.retries == Some(0) {
         return invalid("options.image_check.retries", "is 0; use 1 or more");
     }
     Ok(())

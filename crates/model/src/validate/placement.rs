@@ -76,7 +76,7 @@ fn check_constraint(field: &str, constraint: &Constraint) -> Result<(), Validati
     }
     if constraint.key == ConstraintKey::NodeIp {
         for value in constraint.rule.values() {
-            address(field, value)?;
+            check_ip_or_cidr(field, value)?;
         }
     }
     if text.contains(char::is_control) {
@@ -89,14 +89,14 @@ fn check_constraint(field: &str, constraint: &Constraint) -> Result<(), Validati
 }
 
 /// Validates an IP address or a CIDR range.
-fn address(field: &str, value: &str) -> Result<(), ValidationError> {
-    let (base, bits) = match value.split_once('/') {
-        Some((base, bits)) => (base, bits.parse::<u8>().ok()),
+fn check_ip_or_cidr(field: &str, value: &str) -> Result<(), ValidationError> {
+    let (base, prefix_len) = match value.split_once('/') {
+        Some((base, prefix_len)) => (base, prefix_len.parse::<u8>().ok()),
         None => (value, Some(0)),
     };
-    let is_valid = match (base.parse::<IpAddr>(), bits) {
-        (Ok(IpAddr::V4(_)), Some(bits)) => bits <= 32,
-        (Ok(IpAddr::V6(_)), Some(bits)) => bits <= 128,
+    let is_valid = match (base.parse::<IpAddr>(), prefix_len) {
+        (Ok(IpAddr::V4(_)), Some(prefix_len)) => prefix_len <= 32,
+        (Ok(IpAddr::V6(_)), Some(prefix_len)) => prefix_len <= 128,
         (Ok(_), None) | (Err(_), _) => false,
     };
     if is_valid {

@@ -8,7 +8,7 @@ use crate::spec::{NodePort, PortSpec, ServiceSpec, SourceMode, TransportProtocol
 /// Maximum number of ports of one service. FTP and telephony servers need hundreds.
 const PORTS_MAX: usize = 1000;
 
-pub(super) fn service(spec: &ServiceSpec) -> Result<(), ValidationError> {
+pub(super) fn check_ports(spec: &ServiceSpec) -> Result<(), ValidationError> {
     let host_ports = &spec.task.host_ports;
     if spec.mode.is_job() && !(spec.ports.is_empty() && host_ports.is_empty()) {
         return invalid("ports", "are not for jobs, which end; publish ports of a service instead");
@@ -59,9 +59,9 @@ fn check_port(
     if port.target == 0 {
         return invalid(format!("{field}.target"), "is 0; use a port of 1-65535");
     }
-    if port.published != 0 && !seen.insert(port.port()) {
+    if port.published != 0 && !seen.insert(port.node_port()) {
         let problem =
-            format!("{} is published twice by this service; use another port", port.port());
+            format!("{} is published twice by this service; use another port", port.node_port());
         return invalid(format!("{field}.published"), problem);
     }
     if port.protocol == TransportProtocol::Udp

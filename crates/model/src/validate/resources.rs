@@ -9,7 +9,7 @@ const MEMORY_MIN: u64 = 4 * 1024 * 1024;
 const MEMORY_MAX: u64 = 1 << 50;
 const CPU_MIN: u64 = 1_000_000;
 const CPU_MAX: u64 = 100_000 * 1_000_000_000;
-const KINDS_MAX: usize = 64;
+const GENERIC_KINDS_MAX: usize = 64;
 const KIND_LENGTH_MAX: usize = 63;
 
 pub(super) fn resources(spec: &TaskSpec) -> Result<(), ValidationError> {
@@ -26,7 +26,7 @@ pub(super) fn resources(spec: &TaskSpec) -> Result<(), ValidationError> {
             );
         }
     }
-    generic(&spec.generic)
+    check_generic_resources(&spec.generic)
 }
 
 fn check_amounts(field: &str, requested: Resources) -> Result<(), ValidationError> {
@@ -45,9 +45,12 @@ fn check_amounts(field: &str, requested: Resources) -> Result<(), ValidationErro
     Ok(())
 }
 
-fn generic(requested: &BTreeMap<String, u64>) -> Result<(), ValidationError> {
-    if requested.len() > KINDS_MAX {
-        return invalid("generic", format!("{} kinds are more than {KINDS_MAX}", requested.len()));
+fn check_generic_resources(requested: &BTreeMap<String, u64>) -> Result<(), ValidationError> {
+    if requested.len() > GENERIC_KINDS_MAX {
+        return invalid(
+            "generic",
+            format!("{} kinds are more than {GENERIC_KINDS_MAX}", requested.len()),
+        );
     }
     for (kind, count) in requested {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');

@@ -3,7 +3,8 @@
 use super::{DURATION_MAX_MS, ValidationError, check_duration, check_max_duration, invalid};
 use crate::spec::RestartPolicy;
 
-/// Maximum `max_attempts` with a window. The limit is low because attempts are counted from the retained task history.
+/// Maximum value of `max_attempts` if the policy has a window. The limit is low because the attempts within a window
+/// are counted from the slot's ended tasks, and only a limited number of these is retained.
 const WINDOW_ATTEMPTS_MAX: u32 = 50;
 const SECOND_MS: u64 = 1_000;
 

@@ -14,8 +14,8 @@ pub(super) fn policies(spec: &ServiceSpec) -> Result<(), ValidationError> {
         }
         return Ok(());
     }
-    policy("update", &spec.update)?;
-    policy("rollback", &spec.rollback)?;
+    check_policy("update", &spec.update)?;
+    check_policy("rollback", &spec.rollback)?;
     if let ServiceMode::Replicated { replicas } = spec.mode
         && spec.update.canary > replicas
         // A service that is scaled to zero keeps its policy for later.
@@ -42,7 +42,7 @@ pub(super) fn policies(spec: &ServiceSpec) -> Result<(), ValidationError> {
     Ok(())
 }
 
-fn policy(field: &str, policy: &UpdatePolicy) -> Result<(), ValidationError> {
+fn check_policy(field: &str, policy: &UpdatePolicy) -> Result<(), ValidationError> {
     let UpdatePolicy {
         parallelism,
         delay_ms,
@@ -54,7 +54,7 @@ fn policy(field: &str, policy: &UpdatePolicy) -> Result<(), ValidationError> {
         canary: _,
         auto_promote: _,
     } = policy;
-    amount(&format!("{field}.parallelism"), *parallelism)?;
+    check_count_or_percent(&format!("{field}.parallelism"), *parallelism)?;
     check_max_duration(&format!("{field}.delay"), *delay_ms, DURATION_MAX_MS)?;
     check_max_duration(&format!("{field}.monitor"), *monitor_ms, DURATION_MAX_MS)?;
     let deadline = progress_deadline_ms.unwrap_or(0);
@@ -69,7 +69,10 @@ fn policy(field: &str, policy: &UpdatePolicy) -> Result<(), ValidationError> {
     Ok(())
 }
 
-pub(super) fn amount(field: &str, amount: CountOrPercent) -> Result<(), ValidationError> {
+pub(super) fn check_count_or_percent(
+    field: &str,
+    amount: CountOrPercent,
+) -> Result<(), ValidationError> {
     match amount {
         CountOrPercent::Count(_) | CountOrPercent::Percent(1..=100) => Ok(()),
         CountOrPercent::Percent(percent) => {

@@ -13,12 +13,12 @@ fn spec() -> ServiceSpec {
     testing::service("web", 2)
 }
 
-fn job(completions: u32, max_concurrent: u32) -> ServiceMode {
+fn job_mode(completions: u32, max_concurrent: u32) -> ServiceMode {
     ServiceMode::ReplicatedJob { completions, max_concurrent }
 }
 
-fn scheduled(spec: &mut ServiceSpec) -> &mut JobSchedule {
-    spec.mode = job(1, 0);
+fn make_scheduled(spec: &mut ServiceSpec) -> &mut JobSchedule {
+    spec.mode = job_mode(1, 0);
     spec.job.schedule.insert(JobSchedule {
         cron: "*/5 * * * *".into(),
         time_zone: String::new(),
@@ -95,12 +95,12 @@ fn specs_at_the_limits_are_accepted() {
             s.task.restart.window_ms = Some(1_000);
             s.task.restart.max_attempts = Some(50);
         },
-        |s| s.mode = job(1, 1),
+        |s| s.mode = job_mode(1, 1),
         |s| s.mode = ServiceMode::GlobalJob,
-        |s| scheduled(s).cron = "x".repeat(256),
+        |s| make_scheduled(s).cron = "x".repeat(256),
         |s| {
             s.name = "a".repeat(52);
-            scheduled(s).starting_deadline_ms = Some(1_000);
+            make_scheduled(s).starting_deadline_ms = Some(1_000);
             s.job.ttl_after_finished_ms = Some(0);
         },
     ];
@@ -267,11 +267,11 @@ fn invalid_placement_error_names_the_field() {
 #[test]
 fn invalid_job_error_names_the_field() {
     assert_rejected(&[
-        ("replicas", |s| s.mode = job(0, 0)),
-        ("replicas", |s| s.mode = job(REPLICAS_MAX + 1, 0)),
-        ("max_concurrent", |s| s.mode = job(2, 3)),
+        ("replicas", |s| s.mode = job_mode(0, 0)),
+        ("replicas", |s| s.mode = job_mode(REPLICAS_MAX + 1, 0)),
+        ("max_concurrent", |s| s.mode = job_mode(2, 3)),
         ("update", |s| {
-            s.mode = job(2, 0);
+            s.mode = job_mode(2, 0);
             s.update.order = UpdateOrder::StartFirst;
         }),
         ("update", |s| {
@@ -279,11 +279,11 @@ fn invalid_job_error_names_the_field() {
             s.update.canary = 1;
         }),
         ("rollback", |s| {
-            s.mode = job(2, 0);
+            s.mode = job_mode(2, 0);
             s.rollback.delay_ms = 1;
         }),
         ("ports", |s| {
-            s.mode = job(2, 0);
+            s.mode = job_mode(2, 0);
             s.ports = vec![PortSpec::new(80, 80)];
         }),
         ("ports", |s| {
@@ -293,28 +293,28 @@ fn invalid_job_error_names_the_field() {
         ("job.ttl_after_finished", |s| s.job.ttl_after_finished_ms = Some(1)),
         ("job.max_run_duration", |s| s.job.max_run_duration_ms = Some(1_000)),
         ("job.max_run_duration", |s| {
-            s.mode = job(1, 0);
+            s.mode = job_mode(1, 0);
             s.job.max_run_duration_ms = Some(0);
         }),
         ("job.ttl_after_finished", |s| {
-            s.mode = job(1, 0);
+            s.mode = job_mode(1, 0);
             s.job.ttl_after_finished_ms = Some(u64::MAX);
         }),
         ("job.schedule", |s| {
-            scheduled(s);
+            make_scheduled(s);
             s.mode = ServiceMode::Replicated { replicas: 1 };
         }),
         ("name", |s| {
-            scheduled(s);
+            make_scheduled(s);
             s.name = "a".repeat(53);
         }),
-        ("job.schedule.cron", |s| scheduled(s).cron = " ".into()),
-        ("job.schedule.cron", |s| scheduled(s).cron = "x".repeat(257)),
-        ("job.schedule.cron", |s| scheduled(s).cron = "* *\n* * *".into()),
-        ("job.schedule.time_zone", |s| scheduled(s).time_zone = "x".repeat(65)),
-        ("job.schedule.starting_deadline", |s| scheduled(s).starting_deadline_ms = Some(0)),
-        ("job.schedule.keep_succeeded", |s| scheduled(s).keep_succeeded = 101),
-        ("job.schedule.keep_failed", |s| scheduled(s).keep_failed = u32::MAX),
+        ("job.schedule.cron", |s| make_scheduled(s).cron = " ".into()),
+        ("job.schedule.cron", |s| make_scheduled(s).cron = "x".repeat(257)),
+        ("job.schedule.cron", |s| make_scheduled(s).cron = "* *\n* * *".into()),
+        ("job.schedule.time_zone", |s| make_scheduled(s).time_zone = "x".repeat(65)),
+        ("job.schedule.starting_deadline", |s| make_scheduled(s).starting_deadline_ms = Some(0)),
+        ("job.schedule.keep_succeeded", |s| make_scheduled(s).keep_succeeded = 101),
+        ("job.schedule.keep_failed", |s| make_scheduled(s).keep_failed = u32::MAX),
     ]);
 }
 

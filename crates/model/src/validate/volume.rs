@@ -12,7 +12,8 @@ const DRIVER_OPTIONS: [&str; 3] = ["type", "o", "device"];
 /// Minimum size of a volume. The file system needs some space for its own metadata.
 pub const VOLUME_SIZE_MIN: u64 = 16 << 20;
 
-/// The allowed range of `max_loss`. Changes are replicated three times within that interval.
+/// The allowed range of `max_loss`, the maximum replication lag. Changes are replicated three times within that
+/// interval.
 const MAX_LOSS_RANGE_MS: RangeInclusive<u64> = 3_000..=24 * 60 * 60 * 1000;
 const BACKUP_INTERVAL_RANGE_MS: RangeInclusive<u64> = 5_000..=366 * 24 * 60 * 60 * 1000;
 const SNAPSHOTS_MAX: u32 = 10;
@@ -53,12 +54,12 @@ pub fn volume(volume: &str, spec: &VolumeSpec) -> Result<(), ValidationError> {
             );
         }
     }
-    protection(spec)
+    check_protection(spec)
 }
 
-fn protection(spec: &VolumeSpec) -> Result<(), ValidationError> {
+fn check_protection(spec: &VolumeSpec) -> Result<(), ValidationError> {
     let requested = &spec.protection;
-    if requested.is_none() {
+    if requested.is_unprotected() {
         return Ok(());
     }
     let field = match requested {
@@ -104,7 +105,7 @@ pub fn data_settings(settings: &DataSettings) -> Result<(), ValidationError> {
     let location = rest.split_once("//").map_or(rest, |(_, location)| location);
     let (server, path) = location.split_once('/').unwrap_or((location, ""));
     let has_password = server.split_once('@').is_some_and(|(user, _)| user.contains(':'));
-    let is_complete = match scheme {
+    let is_valid_target = match scheme {
         _ if target.is_empty() || target.starts_with('/') => true,
         "s3" => !server.is_empty() && !path.trim_matches('/').is_empty(),
         "sftp" => !location.starts_with('-') && (server.contains(':') || rest.starts_with("//")),
@@ -116,7 +117,7 @@ pub fn data_settings(settings: &DataSettings) -> Result<(), ValidationError> {
             "has a password; give it in the secret of --backup-credentials",
         );
     }
-    if !is_complete || target.contains(char::is_control) {
+    if !is_valid_target || target.contains(char::is_control) {
         let forms = "write s3:https://HOST/BUCKET, sftp:USER@HOST:/FOLDER or an absolute path";
         return invalid(
             "backup_to",

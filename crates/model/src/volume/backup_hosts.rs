@@ -1,18 +1,19 @@
 //! The host names under which a cluster stores backups.
 //!
 //! A recovered cluster has the same ids as the original, which may still be running and using the same target. restic
-//! applies retention by host name, so each recovery appends `@TIME` to all host names. A name therefore also records
-//! the ancestors of the cluster that wrote the backup.
+//! applies retention by host name, so with equal names, each cluster would delete the other's backups. Each recovery
+//! therefore appends `@` and its timestamp to all host names, as in `db-1@50@70`. These suffixes also identify the
+//! ancestors of the cluster that wrote a backup.
 
 const SEPARATOR: char = '@';
 
 /// Returns the host name for `name` in a cluster that descends from these recoveries.
-pub fn host(name: &str, recoveries_ms: &[u64]) -> String {
+pub fn host_name(name: &str, recoveries_ms: &[u64]) -> String {
     recoveries_ms.iter().fold(name.to_owned(), |host, at_ms| format!("{host}{SEPARATOR}{at_ms}"))
 }
 
 /// Returns the name that a host had before the last recovery.
-pub fn predecessor(host: &str) -> &str {
+pub fn name_before_last_recovery(host: &str) -> &str {
     host.rsplit_once(SEPARATOR).map_or(host, |(earlier, _)| earlier)
 }
 
@@ -36,9 +37,9 @@ mod tests {
 
     #[test]
     fn recovered_cluster_inherits_only_ancestor_backups() {
-        assert_eq!(host("db-1", &[]), "db-1");
-        let own = host("db-1", &[50, 70]);
-        assert_eq!(predecessor(&own), "db-1@50");
+        assert_eq!(host_name("db-1", &[]), "db-1");
+        let own = host_name("db-1", &[50, 70]);
+        assert_eq!(name_before_last_recovery(&own), "db-1@50");
         for (other, is_inherited, is_foreign) in [
             ("db-1", true, false),
             ("db-1@50", true, false),

@@ -52,13 +52,14 @@ pub struct BackupRun {
     /// The node that runs the operation: the part's own node (its home), or the node of its replica (the second copy).
     pub node: NodeId,
     pub begun_at_ms: u64,
-    /// The task that produces the dump.
+    /// The task that runs the backup command, if the backup is a *dump*: the output of that command.
     #[serde(default, skip_serializing_if = "is_default")]
     pub task: Option<TaskId>,
     /// Whether the part's tasks are stopped for the run. The part is then *closed*: no task may start with it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub stops: bool,
-    /// All members of its backup set, this part included. It is empty if the part is backed up alone.
+    /// All members of the run's *backup set*, the parts that are backed up together, this part included. It is empty if
+    /// the part is backed up alone.
     #[serde(default, skip_serializing_if = "is_default")]
     pub set: Vec<PartAt>,
     /// Tasks will be stopped for this backup or its set, but not before the node has opened the repositories.
@@ -115,7 +116,7 @@ pub struct BackupRetention {
 impl BackupRun {
     /// Returns the ticket (operation id) for the first step, in which the node opens the repository. It differs from
     /// the backup's ticket, so that a repeated report of that step cannot finish the backup itself.
-    pub fn opening_ticket(&self) -> u64 {
+    pub fn open_repository_ticket(&self) -> u64 {
         !self.ticket
     }
 

@@ -19,8 +19,8 @@ use crate::id::{NodeId, ServiceId};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum DataChange {
-    /// Updates the data settings. Fields that are `None` keep their value. The key is stored only with the first
-    /// target.
+    /// Updates the data settings. Fields that are `None` keep their value. `key` becomes the backup key if this sets
+    /// the cluster's first backup target, and is otherwise ignored.
     Settings {
         backup_to: Option<String>,
         backup_credentials: Option<String>,
@@ -176,9 +176,9 @@ impl DataChange {
         DataChange::Part { at: PartAt { volume: volume.to_owned(), part, epoch }, change }
     }
 
-    /// Returns the change to propose instead while the cluster has a manager of 0.3.0, which does not support this
-    /// change. Backups must continue during an upgrade, so the first member of a set is then backed up alone, and the
-    /// other members when they are due. A rollback completes part by part.
+    /// Returns an equivalent that managers of 0.3.0 support, to be proposed instead of this change during an upgrade.
+    /// Backups must continue meanwhile, so the first member of a backup set is backed up alone, and the other members
+    /// when they are due. A rollback completes part by part instead of atomically.
     pub fn for_older_managers(&self) -> Option<Self> {
         if let DataChange::RollBackSets { id, version, to, ref parts, ticket } = *self {
             return Some(DataChange::RollBack { id, version, to, parts: parts.clone(), ticket });

@@ -122,14 +122,14 @@ impl SecondCopy {
     /// Resets the copy under a new ticket. It keeps its data, but is not current until the home reports that again.
     pub(crate) fn reset(&mut self, ticket: u64, at_ms: u64) {
         (self.ticket, self.since_ms, self.confirmed) = (ticket, at_ms, false);
-        self.state = self.state_after(CopyState::Filling);
+        self.state = self.state_after_report(CopyState::Filling);
     }
 
     /// Returns the copy for a state that was recovered from a snapshot. The original cluster may have changed it since
     /// then.
     pub(super) fn after_recovery(self) -> Self {
         Self {
-            state: self.state_after(CopyState::Filling),
+            state: self.state_after_report(CopyState::Filling),
             takeover: None,
             confirmed: false,
             ..self
@@ -138,7 +138,7 @@ impl SecondCopy {
 
     /// Returns the copy's state after a report. A restarted home may report a complete copy as filling. Such a copy
     /// counts as late, so that users can still request a takeover, which its node rejects if the copy is incomplete.
-    pub fn state_after(&self, reported: CopyState) -> CopyState {
+    pub fn state_after_report(&self, reported: CopyState) -> CopyState {
         match (self.state, reported) {
             (_, CopyState::Current) => reported,
             (CopyState::Current, CopyState::Filling) => CopyState::Late { as_of_ms: None },
@@ -182,7 +182,7 @@ impl Part {
 impl State {
     /// Whether the part's home is down or has been removed.
     pub fn is_home_down(&self, part: &Part) -> bool {
-        part.lost || self.is_down(part.home)
+        part.lost || self.is_node_down(part.home)
     }
 
     /// Whether the part has a replacement on `node` that protects it at least as well as its second copy does.
@@ -190,14 +190,14 @@ impl State {
         let (Some(old), Some(new)) = (&part.second, &part.replacement) else { return false };
         let since_ms = self.node(old.node).map_or(0, |old_node| old_node.state_since_ms);
         let is_long_down =
-            self.is_down(old.node) && now_ms.saturating_sub(since_ms) >= REPLACE_AFTER_MS;
-        // On a slow link, a replacement may never become current. A user can still fail over to a late copy, but not to
-        // a copy whose node stays down.
+            self.is_node_down(old.node) && now_ms.saturating_sub(since_ms) >= REPLACE_AFTER_MS;
+        // On a slow link, a replacement may never become current. A late replacement is still better than a second copy
+        // whose node stays down, because a user can fail over only to a copy that is reachable.
         let is_as_good = new.state == CopyState::Current
             || !old.has_complete_data()
             || is_long_down && new.is_consistent();
-        let are_up = !self.is_home_down(part) && !self.is_down(node);
-        new.node == node && is_as_good && are_up && part.is_settled()
+        let both_nodes_up = !self.is_home_down(part) && !self.is_node_down(node);
+        new.node == node && is_as_good && both_nodes_up && part.is_settled()
     }
 
     /// Returns the reason why the second copy cannot be ordered to take over, as the rest of a sentence about the part.
@@ -210,27 +210,31 @@ impl State {
         let Some(second) = &part.second else { return Some("has no second copy".to_owned()) };
         let name = |id| self.node(id).map_or("its removed home", |node| node.name.as_str());
         let (home, other) = (name(part.home), name(second.node));
-        let has_failed = match cause {
+        let cause_applies = match cause {
             TakeoverCause::Down | TakeoverCause::Off => self.is_home_down(part),
             // The failed part may be another part of the same task.
             TakeoverCause::Failed => !self.is_home_down(part),
         };
-        let is_interrupted = part.is_restored_in_place()
+        let is_restore_interrupted = part.is_restored_in_place()
             && self.is_home_down(part)
             && part.restore.iter().all(|restore| !restore.is_needed);
         Some(match second.state {
-            _ if !has_failed => {
+            _ if !cause_applies => {
                 format!("is on {home}, which is not down; `clusterctl volume move` loses nothing")
             }
-            _ if self.is_down(second.node) => format!("has its copy on {other}, which is down too"),
+            _ if self.is_node_down(second.node) => {
+                format!("has its copy on {other}, which is down too")
+            }
             CopyState::Filling => format!("has a copy on {other} that is not whole yet"),
             CopyState::Late { .. } if !accepts_loss && !is(Mutant::LateCopyTakesOver) => {
                 format!(
                     "has a late copy on {other}; add --accept-loss to go on without the last writes"
                 )
             }
-            _ if part.restore.is_some() && !is_interrupted => "is being restored".to_owned(),
-            _ if is_interrupted && !accepts_loss => format!(
+            _ if part.restore.is_some() && !is_restore_interrupted => {
+                "is being restored".to_owned()
+            }
+            _ if is_restore_interrupted && !accepts_loss => format!(
                 "was being restored on {home}, and its copy may have the earlier data or some of a dump; add \
                  --accept-loss to go on with that"
             ),

@@ -14,7 +14,7 @@ use crate::mutants::{Mutant, is};
 
 impl Part {
     /// Returns the node and epoch of each copy that is still needed.
-    pub(crate) fn copies(&self) -> BTreeSet<(NodeId, u64)> {
+    pub(crate) fn needed_copies(&self) -> BTreeSet<(NodeId, u64)> {
         let mut copies = BTreeSet::new();
         copies.extend((self.epoch > 0).then_some((self.home, self.epoch)));
         copies.extend(self.transfer.iter().map(|transfer| (transfer.to, transfer.epoch)));
@@ -30,7 +30,7 @@ impl Part {
     }
 
     /// Returns the node of each disk image that the part needs space for. A copy with several epochs counts once.
-    pub(crate) fn image_nodes(&self) -> Vec<NodeId> {
+    pub(crate) fn disk_image_nodes(&self) -> Vec<NodeId> {
         let mut images = BTreeSet::new();
         let incoming = self.transfer.iter().map(|transfer| (transfer.to, transfer.epoch));
         images.extend(
@@ -59,7 +59,7 @@ impl Part {
     }
 
     /// Whether the node holds data of the part or runs an operation for it, apart from the home's own copy.
-    pub(crate) fn involves(&self, node: NodeId) -> bool {
+    pub(crate) fn involves_node(&self, node: NodeId) -> bool {
         self.replicas().any(|second| second.node == node)
             || self.asides.iter().any(|aside| aside.node == node)
             || self.backups.run.iter().any(|run| run.node == node)
@@ -107,7 +107,7 @@ impl Part {
     }
 
     /// Drops all copies and operations that were on a removed node, except for the home's own copy.
-    pub(crate) fn forget_node(&mut self, node: NodeId, at_ms: u64) {
+    pub(crate) fn drop_copies_on_node(&mut self, node: NodeId, at_ms: u64) {
         let error = || Some("its node was removed".to_owned());
         self.replacement.take_if(|replacement| replacement.node == node);
         if self.second.take_if(|second| second.node == node).is_some() {

@@ -47,7 +47,7 @@ impl State {
 
     /// Returns a volume that the task cannot use now, because its part is closed or was rolled back to another
     /// revision.
-    pub fn closed_volume<'a>(&'a self, request: PlacementRequest<'a>) -> Option<&'a str> {
+    pub fn unavailable_volume<'a>(&'a self, request: PlacementRequest<'a>) -> Option<&'a str> {
         let is_rolled_back = |part: &Part| {
             let service = part.rolled_back.filter(|id| *id == request.service);
             service
@@ -62,7 +62,7 @@ impl State {
     /// part still has the later data.
     ///
     /// This lasts until a restore succeeds, or until the user selects the newest revision or creates a new revision.
-    pub fn failed_rollback(&self, part: &Part) -> Option<&Service> {
+    pub fn service_with_failed_rollback(&self, part: &Part) -> Option<&Service> {
         let service = self.service(part.rolled_back?)?;
         let has_failed = part.restore.is_none() && part.restored.as_ref()?.error.is_some();
         let is_older = service.revisions.keys().any(|revision| *revision > service.revision);
@@ -90,7 +90,9 @@ impl State {
             return false;
         }
         let limit = self.node(node).and_then(|node| node.description.worker.volume_capacity_bytes);
-        limit.is_some_and(|limit| self.volume_bytes(node) + u128::from(needed) > u128::from(limit))
+        limit.is_some_and(|limit| {
+            self.reserved_volume_bytes(node) + u128::from(needed) > u128::from(limit)
+        })
     }
 
     /// Whether any volume of the spec has a volume object, which releases with only plain volumes do not support.
@@ -123,7 +125,7 @@ impl State {
         let name = match volume.spec.per {
             Some(PartScope::All) => PartName::All,
             Some(PartScope::Node) => return None,
-            None | Some(PartScope::Slot) if task.extras.target.is_some() => return None,
+            None | Some(PartScope::Slot) if task.extras.pinned_node.is_some() => return None,
             None | Some(PartScope::Slot) => {
                 let own = PartName::Slot(task.slot);
                 let is_owner = || self.owns_parts(volume, service);
@@ -147,12 +149,12 @@ impl State {
     fn owns_parts(&self, volume: &Volume, service: ServiceId) -> bool {
         volume.owner.is_empty()
             || self.service_named(&volume.owner).is_none()
-            || self.data_owner(service).is_some_and(|owner| owner.spec.name == volume.owner)
+            || self.data_owner_service(service).is_some_and(|owner| owner.spec.name == volume.owner)
     }
 
     /// Returns the service that owns a service's data. Jobs that a schedule launched share the data of the scheduled
     /// service.
-    pub(crate) fn data_owner(&self, service: ServiceId) -> Option<&Service> {
+    pub(crate) fn data_owner_service(&self, service: ServiceId) -> Option<&Service> {
         let service = self.service(service)?;
         Some(service.parent.and_then(|parent| self.service(parent)).unwrap_or(service))
     }
@@ -170,9 +172,11 @@ impl State {
             let has_task = |(_, part): &(&PartName, &Part)| part.tasks.contains(&task.id);
             // The part that a new task of this slot would get is only a guess, because it may have changed since the
             // assignment.
-            let likely = self.part_to_attach(volume, task);
-            let likely = likely.and_then(|name| volume.parts.get_key_value(&name)).filter(has_task);
-            let (part_name, attached) = likely.or_else(|| volume.parts.iter().find(has_task))?;
+            let expected_part = self.part_to_attach(volume, task);
+            let expected_part =
+                expected_part.and_then(|name| volume.parts.get_key_value(&name)).filter(has_task);
+            let (part_name, attached) =
+                expected_part.or_else(|| volume.parts.iter().find(has_task))?;
             Some((name, volume, *part_name, attached))
         })
     }

@@ -29,13 +29,13 @@ impl State {
         service: ServiceId,
         task: &Task,
     ) -> Option<NodeId> {
-        let is_bound = task.extras.target.is_none() && self.has_plain_homes();
-        let part = is_bound.then(|| self.plain_part(volume, service, task.slot)).flatten()?;
+        let may_have_home = task.extras.pinned_node.is_none() && self.has_plain_homes();
+        let part = may_have_home.then(|| self.plain_part(volume, service, task.slot)).flatten()?;
         self.resolve_plain_home(&part)
     }
 
-    /// Whether the task uses a plain part that has no home yet, or runs on a different node than the data of the
-    /// volume's other users.
+    /// Whether the task has created a plain part whose home must still be recorded. Recording the home is called
+    /// *binding* the part.
     pub fn has_unbound_volume(&self, task: &Task) -> bool {
         self.unbound_parts(task).next().is_some()
     }
@@ -44,9 +44,9 @@ impl State {
     pub(crate) fn unbound_parts(&self, task: &Task) -> impl Iterator<Item = PlainPart> {
         let spec = self.service(task.service).and_then(|service| service.task_spec(task.revision));
         let is_bound = |part: &PlainPart| {
-            self.recorded_home(part).is_some() || self.resolve_plain_home(part) == task.node
+            self.stored_plain_home(part).is_some() || self.resolve_plain_home(part) == task.node
         };
-        let started = task.extras.target.is_none()
+        let started = task.extras.pinned_node.is_none()
             && task.has_started()
             && task.node.is_some_and(|node| self.node(node).is_some());
         let volumes = spec.filter(|_| started).into_iter().flat_map(|spec| spec.volumes());
@@ -57,16 +57,16 @@ impl State {
     }
 
     fn plain_part(&self, volume: &str, service: ServiceId, slot: u32) -> Option<PlainPart> {
-        let owner = self.data_owner(service)?;
+        let owner = self.data_owner_service(service)?;
         Some(PlainPart { volume: volume.to_owned(), service: owner.spec.name.clone(), slot })
     }
 
     /// Returns the home of a part. A part without a recorded home follows another service that has data in the volume,
     /// preferably that service's slot with the same number.
     fn resolve_plain_home(&self, part: &PlainPart) -> Option<NodeId> {
-        self.recorded_home(part).or_else(|| {
+        self.stored_plain_home(part).or_else(|| {
             let first = PlainPart { service: String::new(), slot: 0, ..part.clone() };
-            let parts = self.volume_parts_from(&first);
+            let parts = self.plain_parts_from(&first);
             let mut other_parts = parts
                 .take_while(|(other, _)| other.volume == part.volume)
                 .filter(|(other, _)| other.service != part.service);

@@ -68,8 +68,9 @@ pub struct DataSettings {
     /// The key from which all repository passwords are derived. It is set with the first target, and never changes.
     #[serde(skip_serializing_if = "is_default")]
     pub backup_key: Option<Secret>,
-    /// Workers and the state's repository have derived passwords. Until this is set, both use the key itself, as in
-    /// 0.3.0. It is never cleared, so that a worker cannot obtain the key by causing a failure.
+    /// Whether workers and the state's repository use passwords that are derived from `backup_key`. Until this is set,
+    /// both use the key itself, as in 0.3.0. The flag is never cleared, so that a worker cannot obtain the key by
+    /// provoking a fallback.
     #[serde(skip_serializing_if = "is_default")]
     pub separate_passwords: bool,
     /// The times of the recoveries that led to this cluster, oldest first; see [`super::backup_hosts`].
@@ -88,7 +89,7 @@ pub struct DataSettings {
 
 impl ProtectionSpec {
     /// Whether no protection is configured, so that older releases can read the volume.
-    pub fn is_none(&self) -> bool {
+    pub fn is_unprotected(&self) -> bool {
         is_default(self)
     }
 
@@ -146,7 +147,7 @@ impl VolumeSpec {
     }
 
     /// Resolves a value of [`Part::form`] to the storage kind that it means in this volume.
-    pub fn form(&self, form: Option<StorageKind>) -> StorageKind {
+    pub fn resolve_storage(&self, form: Option<StorageKind>) -> StorageKind {
         form.unwrap_or(if self.size_bytes == 0 { StorageKind::Folder } else { StorageKind::Ext4 })
     }
 
@@ -158,7 +159,7 @@ impl VolumeSpec {
 
 impl Volume {
     pub fn part_storage(&self, part: &Part) -> StorageKind {
-        self.spec.form(part.form)
+        self.spec.resolve_storage(part.form)
     }
 
     /// Returns the value of [`Part::form`] for the part's next copy. A part on btrfs stays on btrfs.

@@ -35,8 +35,8 @@ pub struct SetAsideData {
     /// The number is allocated from the volume's epochs, so it is never reused.
     pub number: u64,
     pub node: NodeId,
-    /// The epochs under which the copy may be stored on the node, oldest first. An unreachable node renames the copy
-    /// later.
+    /// The epochs under which the copy may be stored on the node, oldest first. A copy's directory is named after its
+    /// epoch, and an unreachable node cannot rename the directory until it returns, so any of them may apply.
     pub epochs: Vec<u64>,
     pub at_ms: u64,
     pub cause: AsideCause,
@@ -87,8 +87,8 @@ pub struct RestoreSet {
     pub parts: Vec<PartAt>,
     /// Whether the copy of this part is complete, and waits for the other members.
     pub is_staged: bool,
-    /// If set, this restore undoes the restore of a failed set, and is retried until it succeeds. The part then gets
-    /// this outcome.
+    /// If set, this restore reverts the part because another member of its set failed, and is retried until it
+    /// succeeds. The value is the outcome that is then recorded for the part.
     #[serde(default, skip_serializing_if = "is_default")]
     pub undoes: Option<OperationOutcome>,
 }
@@ -129,7 +129,7 @@ impl PartRestore {
     }
 
     /// Whether a failed attempt is retried, because no task may start with the part's current data.
-    pub fn is_retried(&self) -> bool {
+    pub fn must_be_retried(&self) -> bool {
         self.is_needed || self.set.undoes.is_some()
     }
 }

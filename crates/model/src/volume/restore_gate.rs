@@ -1,9 +1,11 @@
 //! Tasks that run while their data is restored get no connections, because the restore would erase clients' writes.
 //!
-//! This is computed from the restore and is not stored in the task, because the task's readiness still determines when
-//! it loads the *dump* (a backup that a command produced). `apply` does not raise the endpoints version when a restore
-//! starts or ends, because it must agree with 0.3.0. Equal versions therefore do not imply equal endpoints; compare
-//! them with [`State::has_same_endpoints`].
+//! This is computed from the restore instead of marking the task as not ready, because the task's readiness still
+//! determines when it loads the *dump* (a backup that a command produced).
+//!
+//! `apply` does not raise the endpoints version when a restore starts or ends, because it must compute the same state
+//! as 0.3.0. Equal versions therefore do not imply equal endpoints; use [`State::has_same_endpoints`] to compare
+//! endpoints.
 
 use std::collections::BTreeSet;
 
@@ -42,7 +44,10 @@ impl State {
     /// Returns the other services that may be members of the same database as the task: they run its image and have a
     /// volume. A restore does not block their connections, because the task may need their quorum to become healthy and
     /// read its dump.
-    pub fn peer_services<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = &'a Service> {
+    pub fn database_peer_services<'a>(
+        &'a self,
+        task: &'a Task,
+    ) -> impl Iterator<Item = &'a Service> {
         let spec = self.service(task.service).and_then(|service| service.task_spec(task.revision));
         self.services().filter(move |other| {
             other.id != task.service
@@ -55,11 +60,13 @@ impl State {
     pub fn has_same_endpoints(&self, other: &State) -> bool {
         self.endpoints_version() == other.endpoints_version()
             && (!self.has_had_protection()
-                || self.restore_gate_changes(other, &self.volumes_changed_since(other)).is_empty())
+                || self
+                    .tasks_with_changed_restore_gate(other, &self.volumes_changed_since(other))
+                    .is_empty())
     }
 
     /// Returns the tasks of these volumes whose traffic a restore has blocked or unblocked since an earlier view.
-    pub(crate) fn restore_gate_changes(
+    pub(crate) fn tasks_with_changed_restore_gate(
         &self,
         since: &State,
         volumes: &[String],

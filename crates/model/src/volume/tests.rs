@@ -21,7 +21,7 @@ fn with_volume(name: &str) -> ServiceSpec {
     spec
 }
 
-fn create(
+fn create_service(
     fixture: &mut ApplyFixture,
     id: ServiceId,
     name: &str,
@@ -45,10 +45,10 @@ fn send_hello(fixture: &mut ApplyFixture, node: u64) {
 fn fixture() -> ApplyFixture {
     let mut fixture = ApplyFixture::default();
     for node in 1..=3 {
-        fixture.join(NodeId(node));
+        fixture.join_node(NodeId(node));
         send_hello(&mut fixture, node);
     }
-    create(&mut fixture, WEB, "web", None).expect("created");
+    create_service(&mut fixture, WEB, "web", None).expect("created");
     fixture
 }
 
@@ -61,8 +61,9 @@ fn move_to(fixture: &mut ApplyFixture, to: Option<u64>) -> Result<ApplyReply, Ap
     fixture.apply(Command::MovePart { volume, part: SLOT_1, to, ticket: 77, at_ms: 9 })
 }
 
-fn report_pass(fixture: &mut ApplyFixture, last: bool, error: Option<&str>) {
-    let copied = vec![TransferReport { ticket: 77, last, error: error.map(str::to_owned) }];
+fn report_transfer_pass(fixture: &mut ApplyFixture, is_final: bool, error: Option<&str>) {
+    let copied =
+        vec![TransferReport { ticket: 77, last: is_final, error: error.map(str::to_owned) }];
     let command =
         Command::RecordVolumes { node: NodeId(1), copied, discarded: Vec::new(), at_ms: 10 };
     fixture.apply(command).expect("accepted");
@@ -71,7 +72,7 @@ fn report_pass(fixture: &mut ApplyFixture, last: bool, error: Option<&str>) {
 fn stop(fixture: &mut ApplyFixture, task: u64) {
     assert!(fixture.set_desired(task, DesiredState::Shutdown));
     let node = fixture.task(task).node.expect("placed");
-    assert!(fixture.report(node.0, task, ObservedState::Shutdown));
+    assert!(fixture.report_state(node.0, task, ObservedState::Shutdown));
 }
 
 #[test]
@@ -90,7 +91,7 @@ fn each_slot_is_pinned_to_its_own_part() {
         stop(&mut fixture, task);
     }
     fixture.apply(Command::RemoveService { id: WEB, at_ms: 9, version: None }).expect("removed");
-    create(&mut fixture, WEB, "web", None).expect("created again");
+    create_service(&mut fixture, WEB, "web", None).expect("created again");
     assert!(fixture.add_task(20, new_task(1, DesiredState::Running)));
     assert!(!fixture.assign(20, 3));
     assert!(fixture.assign(20, 1));
@@ -102,7 +103,7 @@ fn rejected_task_leaves_no_part() {
     assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
     assert!(fixture.assign(10, 1));
     assert!(part(&fixture, SLOT_1).is_some_and(|part| !part.written));
-    assert!(fixture.report(1, 10, ObservedState::Rejected));
+    assert!(fixture.report_state(1, 10, ObservedState::Rejected));
     assert_eq!(part(&fixture, SLOT_1), None);
     assert!(fixture.add_task(11, new_task(1, DesiredState::Running)));
     assert!(fixture.assign(11, 2));
@@ -115,17 +116,17 @@ fn data_written_while_starting_is_kept() {
         let mut fixture = fixture();
         assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
         assert!(fixture.assign(10, 1));
-        assert!(fixture.report(1, 10, ObservedState::Starting));
+        assert!(fixture.report_state(1, 10, ObservedState::Starting));
         let (node, message) = (NodeId(1), "silent".into());
         let version = fixture.state.node(node).expect("known").version;
-        assert!(fixture.plan_step(PlanStep::NodeDown { node, version, message }));
+        assert!(fixture.apply_step(PlanStep::NodeDown { node, version, message }));
         let remove_node = Command::RemoveNode { id: node, force: false, at_ms: 9 };
         let error = fixture.apply(remove_node).expect_err("refused");
         assert!(error.to_string().contains("data/1"), "{error}");
         match end {
-            ObservedState::Lost => assert!(fixture.plan_step(PlanStep::Lose { task: TaskId(10) })),
+            ObservedState::Lost => assert!(fixture.apply_step(PlanStep::Lose { task: TaskId(10) })),
             end => assert!(
-                fixture.set_desired(10, DesiredState::Shutdown) && fixture.report(1, 10, end)
+                fixture.set_desired(10, DesiredState::Shutdown) && fixture.report_state(1, 10, end)
             ),
         }
         send_hello(&mut fixture, 1);
@@ -133,7 +134,7 @@ fn data_written_while_starting_is_kept() {
         assert!(fixture.add_task(11, new_task(1, DesiredState::Running)));
         assert!(!fixture.assign(11, 2), "{end:?}");
         assert!(fixture.assign(11, 1));
-        assert!(fixture.report(1, 11, ObservedState::Rejected));
+        assert!(fixture.report_state(1, 11, ObservedState::Rejected));
         assert!(part(&fixture, SLOT_1).is_some_and(|part| part.written), "{end:?}");
         assert_eq!(fixture.state.discards().count(), 0, "{end:?}");
     }
@@ -145,9 +146,9 @@ fn late_report_of_lost_task_marks_part_written() {
     let mut fixture = fixture();
     assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
     assert!(fixture.assign(10, 1));
-    assert!(fixture.node_down(1));
+    assert!(fixture.fail_node(1));
     assert!(part(&fixture, SLOT_1).is_some_and(|part| !part.written));
-    assert!(fixture.report(1, 10, ObservedState::Complete));
+    assert!(fixture.report_state(1, 10, ObservedState::Complete));
     assert!(part(&fixture, SLOT_1).is_some_and(|part| part.written));
 }
 
@@ -158,9 +159,9 @@ fn task_that_failed_while_preparing_wrote_nothing() {
         let mut fixture = fixture();
         assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
         assert!(fixture.assign(10, 1));
-        assert!(fixture.report(1, 10, ObservedState::Preparing));
-        assert!(!is_lost || fixture.node_down(1));
-        assert!(fixture.report(1, 10, ObservedState::Failed));
+        assert!(fixture.report_state(1, 10, ObservedState::Preparing));
+        assert!(!is_lost || fixture.fail_node(1));
+        assert!(fixture.report_state(1, 10, ObservedState::Failed));
         assert!(part(&fixture, SLOT_1).is_some_and(|part| !part.written), "{is_lost}");
     }
 }
@@ -170,7 +171,7 @@ fn task_that_failed_while_preparing_wrote_nothing() {
 fn resetting_a_part_marks_its_tasks_lost() {
     let mut fixture = fixture();
     fixture.start_task(10, 1, 1);
-    assert!(fixture.node_down(1));
+    assert!(fixture.fail_node(1));
     let reset = Command::ResetPart { volume: "data".into(), part: SLOT_1, at_ms: 9 };
     fixture.apply(reset).expect("an operator may reset the part");
     assert_eq!(fixture.task(10).status.state, ObservedState::Lost);
@@ -209,10 +210,10 @@ fn job_does_not_become_volume_owner() {
     fixture.apply(Command::create_service(id, spec, 9)).expect("created");
     let tasks = vec![new_task(1, DesiredState::Running)];
     let (service, revision, base) = (id, 1, TaskId(20));
-    assert!(fixture.plan_step(PlanStep::CreateTasks { service, revision, base, tasks }));
+    assert!(fixture.apply_step(PlanStep::CreateTasks { service, revision, base, tasks }));
     assert!(fixture.assign(20, 1));
     assert_eq!(fixture.state.volume("data").expect("known").owner, "web");
-    create(&mut fixture, WEB, "web", None).expect("created again");
+    create_service(&mut fixture, WEB, "web", None).expect("created again");
     assert!(fixture.state.is_volume_owner("data", WEB));
 }
 
@@ -220,17 +221,17 @@ fn job_does_not_become_volume_owner() {
 fn volume_is_shared_unless_created_per_slot() {
     let mut fixture = fixture();
     fixture.start_task(10, 1, 2);
-    create(&mut fixture, ServiceId(2), "backup", None).expect("created");
+    create_service(&mut fixture, ServiceId(2), "backup", None).expect("created");
     let (service, revision, base) = (ServiceId(2), 1, TaskId(20));
     let tasks = vec![new_task(5, DesiredState::Running)];
-    assert!(fixture.plan_step(PlanStep::CreateTasks { service, revision, base, tasks }));
+    assert!(fixture.apply_step(PlanStep::CreateTasks { service, revision, base, tasks }));
     assert!(!fixture.assign(20, 1), "the data is on node 2");
     assert!(fixture.assign(20, 2));
     assert_eq!(fixture.state.volume("data").expect("known").parts.len(), 1);
 
     let mut fixture = ApplyFixture::default();
-    create(&mut fixture, WEB, "web", Some(PartScope::Slot)).expect("created");
-    let error = create(&mut fixture, ServiceId(2), "backup", None).expect_err("refused");
+    create_service(&mut fixture, WEB, "web", Some(PartScope::Slot)).expect("created");
+    let error = create_service(&mut fixture, ServiceId(2), "backup", None).expect_err("refused");
     assert!(error.to_string().contains("per=all"), "{error}");
 }
 
@@ -254,12 +255,12 @@ fn recovery_cancels_move_but_keeps_both_copies() {
         fixture.start_task(10, 1, 1);
         move_to(&mut fixture, Some(2)).expect("started");
         if is_closed {
-            report_pass(&mut fixture, false, None);
+            report_transfer_pass(&mut fixture, false, None);
             stop(&mut fixture, 10);
         }
         fixture.state.recover_volumes(1000);
         assert_eq!(fixture.state.transfers().count(), 0, "the destination must not be overwritten");
-        report_pass(&mut fixture, is_closed, Some("no such folder"));
+        report_transfer_pass(&mut fixture, is_closed, Some("no such folder"));
         assert_eq!(fixture.state.discards().count(), 0);
         let unmoved = part(&fixture, SLOT_1).expect("known");
         assert!(unmoved.home == NodeId(1) && unmoved.trouble.is_some() && !unmoved.is_closed());
@@ -273,7 +274,7 @@ fn recovered_state_discards_no_data() {
     assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
     assert!(fixture.assign(10, 1));
     fixture.state.recover_volumes(1000);
-    assert!(fixture.report(1, 10, ObservedState::Rejected));
+    assert!(fixture.report_state(1, 10, ObservedState::Rejected));
     assert!(part(&fixture, SLOT_1).is_some_and(|part| part.written && part.home == NodeId(1)));
 
     // Data may have been put back into a copy that this state had marked for deletion.
@@ -294,7 +295,7 @@ fn move_keeps_concurrent_writes() {
         fixture.state.due_transfer_passes(NodeId(1)).map(|pass| pass.is_final).collect()
     };
     assert_eq!(final_flags(&fixture), [false], "the task keeps running");
-    report_pass(&mut fixture, false, None);
+    report_transfer_pass(&mut fixture, false, None);
     assert_eq!(final_flags(&fixture), [] as [bool; 0], "the task must stop first");
     stop(&mut fixture, 10);
     assert_eq!(final_flags(&fixture), [true]);
@@ -303,7 +304,7 @@ fn move_keeps_concurrent_writes() {
         !fixture.assign(11, 1) && !fixture.assign(11, 2),
         "no task may start during the final pass"
     );
-    report_pass(&mut fixture, true, None);
+    report_transfer_pass(&mut fixture, true, None);
     let moved = part(&fixture, SLOT_1).expect("known");
     assert_eq!((moved.home, moved.epoch, &moved.transfer), (NodeId(2), 2, &None));
     assert!(!fixture.assign(11, 1) && fixture.assign(11, 2));
@@ -324,10 +325,10 @@ fn aborted_move_keeps_part_on_its_home() {
         let mut fixture = fixture();
         fixture.start_task(10, 1, 1);
         move_to(&mut fixture, Some(2)).expect("started");
-        report_pass(&mut fixture, false, None);
+        report_transfer_pass(&mut fixture, false, None);
         stop(&mut fixture, 10);
         if ends_by_error {
-            report_pass(&mut fixture, true, Some("the disk is full"))
+            report_transfer_pass(&mut fixture, true, Some("the disk is full"))
         } else {
             move_to(&mut fixture, None).expect("cancelled");
         }
@@ -340,7 +341,7 @@ fn aborted_move_keeps_part_on_its_home() {
             fixture.state.discards().map(|(node, copy)| (node, copy.epoch)).collect();
         assert_eq!(discards, [(NodeId(2), 2)]);
         // A late report of the aborted move changes nothing.
-        report_pass(&mut fixture, true, None);
+        report_transfer_pass(&mut fixture, true, None);
         assert!(fixture.add_task(11, new_task(1, DesiredState::Running)));
         assert!(!fixture.assign(11, 2) && fixture.assign(11, 1));
         // The next copy gets a new epoch.
@@ -360,7 +361,7 @@ fn data_is_deleted_only_on_explicit_request() {
         let error = fixture.apply(command).expect_err("refused");
         assert!(error.to_string().contains("is used by web"), "{error}");
     }
-    assert!(fixture.node_down(1));
+    assert!(fixture.fail_node(1));
     let remove_node = |force| Command::RemoveNode { id: NodeId(1), force, at_ms: 9 };
     let error = fixture.apply(remove_node(false)).expect_err("refused");
     assert!(error.to_string().contains("data/1"), "{error}");
@@ -379,7 +380,7 @@ fn removed_volume_does_not_become_plain_volume() {
     let mut fixture = fixture();
     fixture.start_task(10, 1, 1);
     fixture.set_desired(10, DesiredState::Shutdown);
-    fixture.report(1, 10, ObservedState::Shutdown);
+    fixture.report_state(1, 10, ObservedState::Shutdown);
     fixture.update(WEB, |spec| spec.task.container.mounts.clear()).expect("updated");
     fixture.apply(Command::RemoveVolume { name: "data".into(), at_ms: 9 }).expect("removed");
     assert!(!fixture.state.tasks().any(|task| fixture.state.has_unbound_volume(task)));

@@ -34,7 +34,8 @@ pub struct PartTransfer {
     /// The storage format of the destination copy, as in [`Part::form`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub form: Option<StorageKind>,
-    /// Whether a live import has finished its first pass, and waits for a user to finish the import.
+    /// Whether a live import (of a directory that programs are still writing to) has finished its first pass, and waits
+    /// for a user to start the final pass.
     #[serde(default, skip_serializing_if = "is_default")]
     pub awaits_finish: bool,
 }
@@ -116,7 +117,7 @@ impl State {
     }
 
     /// Returns the tasks that use a part and must be rescheduled when it has moved to `to`.
-    pub fn tasks_following_part<'a>(
+    pub fn tasks_to_move_with_part<'a>(
         &'a self,
         part: &'a Part,
         to: NodeId,

@@ -143,11 +143,11 @@ fn command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// If `honest` is set, replaces the object versions in a command with the current versions, so that enough updates are
-/// accepted.
-fn with_current_versions(state: &State, command: Command, honest: bool) -> Command {
+/// If `use_current` is set, replaces the object versions in a command with the current versions. With random versions
+/// alone, nearly all updates would be rejected as conflicts.
+fn with_current_versions(state: &State, command: Command, use_current: bool) -> Command {
     match command {
-        Command::WriteService(write) if honest => {
+        Command::WriteService(write) if use_current => {
             let ServiceWrite {
                 change: ServiceChange::Update { id, version, spec, give_up },
                 at_ms,
@@ -167,11 +167,11 @@ fn with_current_versions(state: &State, command: Command, honest: bool) -> Comma
                 at_ms,
             ))
         }
-        Command::UpdateNode { id, version, spec, at_ms } if honest => {
+        Command::UpdateNode { id, version, spec, at_ms } if use_current => {
             let version = state.node(id).map_or(version, |node| node.version);
             Command::UpdateNode { id, version, spec, at_ms }
         }
-        Command::Plan { at_ms, mut changes } if honest => {
+        Command::Plan { at_ms, mut changes } if use_current => {
             for change in &mut changes {
                 if let PlanStep::NodeDown { node, version, .. } = change {
                     *version = state.node(*node).map_or(*version, |node| node.version);
@@ -208,15 +208,15 @@ fn check_invariants(before: &State, after: &State, index: u64) {
         }
     }
     for node in after.nodes() {
-        let reserved = after.usage(node.id).reserved.memory_bytes;
+        let reserved = after.node_usage(node.id).reserved.memory_bytes;
         assert!(reserved <= node.description.capacity.memory_bytes, "overcommitted: {node:?}");
     }
     for service in after.services() {
-        let same = |id| {
+        let endpoints_unchanged = |id| {
             endpoint::for_service(before, id).map(|e| (e.ports, e.backends))
                 == endpoint::for_service(after, id).map(|e| (e.ports, e.backends))
         };
-        if !same(service.id) {
+        if !endpoints_unchanged(service.id) {
             assert_eq!(after.endpoints_version(), index, "endpoints changed silently");
         }
         if service.removed {

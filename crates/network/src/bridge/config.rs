@@ -41,7 +41,7 @@ impl BridgeConfig {
         if !is_valid_name(&self.bridge_name, 15) {
             return Err(BridgeConfigError::BridgeName(self.bridge_name.clone()));
         }
-        if !is_valid_name(&self.veth_prefix, VETH_PREFIX_MAX) {
+        if !is_valid_name(&self.veth_prefix, MAX_VETH_PREFIX_LEN) {
             return Err(BridgeConfigError::VethPrefix(self.veth_prefix.clone()));
         }
         // nft requires a leading letter and allows no dashes.
@@ -53,7 +53,7 @@ impl BridgeConfig {
         Ok(())
     }
 
-    pub(super) fn host_device(&self, id: &str) -> String {
+    pub(super) fn host_veth_name(&self, id: &str) -> String {
         let tag = stable_hash(id) >> (64 - 4 * VETH_TAG_LEN);
         format!("{}{tag:0width$x}", self.veth_prefix, width = VETH_TAG_LEN)
     }
@@ -64,12 +64,12 @@ impl BridgeConfig {
             ip,
             gateway: self.subnet.gateway(),
             prefix_len: self.subnet.prefix_len(),
-            host_device: self.host_device(id),
+            host_device: self.host_veth_name(id),
         }
     }
 }
 
-const VETH_PREFIX_MAX: usize = 4;
+const MAX_VETH_PREFIX_LEN: usize = 4;
 /// Hex digits of the id's hash in a veth name. Device names are limited to 15 characters, and 44 bits are enough to
 /// avoid collisions on one host.
 const VETH_TAG_LEN: usize = 11;
@@ -199,10 +199,10 @@ mod tests {
         let mut config = BridgeConfig::new("/run/x");
         config.veth_prefix = "abcd".to_owned();
         assert_eq!(config.validate(), Ok(()));
-        let name = config.host_device("0123456789abc");
+        let name = config.host_veth_name("0123456789abc");
         assert_eq!(name.len(), 15);
-        assert_eq!(name, config.host_device("0123456789abc"));
-        assert_ne!(name, config.host_device("0123456789abd"));
+        assert_eq!(name, config.host_veth_name("0123456789abc"));
+        assert_ne!(name, config.host_veth_name("0123456789abd"));
     }
 
     #[test]

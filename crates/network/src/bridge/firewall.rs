@@ -10,8 +10,9 @@ use super::subnet::Subnet;
 /// Name of the table that stops this host from routing between its other networks. All workers on the host share the
 /// table, so it lists all their bridges.
 ///
-/// The sets and the chain of this table lack the usual `cl_` prefix. Unlike the other tables, this table is never
-/// replaced, because workers of earlier releases read its state by these names, including after a downgrade.
+/// The sets and the chain of this table lack the `cl_` prefix that our other tables use, and must keep their names. The
+/// other tables are replaced on every load, but this one holds state that workers of earlier releases read by these
+/// names, including after a downgrade.
 pub const GUARD_TABLE: &str = "cluster_guard";
 
 /// Name of the set in [`GUARD_TABLE`] that lists the devices on which forwarding was enabled before our first change.

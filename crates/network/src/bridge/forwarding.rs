@@ -29,12 +29,13 @@ const DEVICE_CONF_DIR: &str = "/proc/sys/net/ipv4/conf";
 pub struct OriginalForwarders(Mutex<Option<BTreeSet<String>>>);
 
 impl OriginalForwarders {
-    /// Updates and returns the cached devices. `is_first` means that the guard table does not exist yet.
-    async fn discover(&self, links: &[Link], is_first: bool) -> BTreeSet<String> {
-        let mut devices = recorded_forwarders().await;
-        // If `default` is enabled, a worker has already enabled all devices, and only the guard table could show which
-        // of them forwarded originally.
-        if is_first && !is_enabled(&forwarding_path("default")) {
+    /// Updates and returns the cached devices. `is_guard_missing` means that the guard table does not exist yet.
+    async fn discover(&self, links: &[Link], is_guard_missing: bool) -> BTreeSet<String> {
+        let mut devices = read_forwarders_set().await;
+        // The pseudo-device `default` holds the setting for new devices. If forwarding is on there, a worker has
+        // already turned it on for all devices, so the current settings no longer show which devices forwarded
+        // originally.
+        if is_guard_missing && !is_enabled(&forwarding_path("default")) {
             let names = links.iter().map(|link| &link.name);
             devices.extend(names.filter(|name| is_enabled(&forwarding_path(name))).cloned());
         }
@@ -45,7 +46,7 @@ impl OriginalForwarders {
     }
 }
 
-async fn recorded_forwarders() -> BTreeSet<String> {
+async fn read_forwarders_set() -> BTreeSet<String> {
     let listing = nft::run_nft(&["-j", "list", "set", "ip", GUARD_TABLE, FORWARDERS_SET], "").await;
     let listing = listing.ok().and_then(|text| serde_json::from_str::<Value>(&text).ok());
     let objects = listing.as_ref().and_then(|listing| listing["nftables"].as_array());
@@ -61,7 +62,7 @@ pub async fn ensure(
     links: &[Link],
     forwarders: &OriginalForwarders,
 ) -> io::Result<()> {
-    if is_router() {
+    if is_global_forwarding_on() {
         if nft::list_table(GUARD_TABLE).await.is_some() {
             tracing::info!("global IP forwarding was enabled; removing the forwarding guard table");
             nft::delete_table(GUARD_TABLE).await.map_err(io::Error::other)?;
@@ -86,20 +87,21 @@ pub async fn ensure(
 }
 
 /// Returns whether global IP forwarding is enabled on this host.
-pub fn is_router() -> bool {
+pub fn is_global_forwarding_on() -> bool {
     is_enabled(Path::new(IP_FORWARD_PATH))
 }
 
 /// Enables forwarding on each device, unless it is enabled globally. The guard table must already record the devices
 /// that forwarded originally.
 pub fn enable_on_devices(bridge: &str, links: &[Link]) -> io::Result<()> {
-    if is_router() {
+    if is_global_forwarding_on() {
         return Ok(());
     }
     // Skip the containers' veth devices: they are bridge ports, so the bridge's setting applies.
     let bridge_index = links.iter().find(|link| link.name == bridge).map(|link| link.index);
-    let devices =
-        links.iter().filter(|link| link.controller.is_none() || link.controller != bridge_index);
+    let devices = links
+        .iter()
+        .filter(|link| link.bridge_index.is_none() || link.bridge_index != bridge_index);
     // `default` applies to devices that are created later.
     for name in devices.map(|link| link.name.as_str()).chain(["default"]) {
         write_sysctl(&forwarding_path(name), "1")?;
@@ -110,8 +112,8 @@ pub fn enable_on_devices(bridge: &str, links: &[Link]) -> io::Result<()> {
 /// Removes the guard table. Unless this host is a router, first disables forwarding on all devices that did not forward
 /// originally.
 pub async fn restore(links: &[Link]) -> io::Result<()> {
-    if !is_router() {
-        let forwarders = recorded_forwarders().await;
+    if !is_global_forwarding_on() {
+        let forwarders = read_forwarders_set().await;
         let names = links.iter().map(|link| link.name.as_str()).chain(["default"]);
         for name in names.filter(|name| !forwarders.contains(*name)) {
             write_sysctl(&forwarding_path(name), "0")?;

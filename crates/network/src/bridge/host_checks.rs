@@ -44,9 +44,9 @@ pub struct LocalRoute {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SubnetConflicts {
     /// A device to which all or part of the subnet is already routed. This makes the subnet unusable.
-    pub taken: Option<String>,
+    pub conflicting_device: Option<String>,
     /// Devices with a wider route that the subnet partly shadows.
-    pub shadowed: Vec<String>,
+    pub shadowed_devices: Vec<String>,
 }
 
 /// Performs the setup of [`Bridge::ensure`](super::Bridge::ensure) in a scratch namespace. Returns an error if that
@@ -81,7 +81,7 @@ async fn create_test_devices(config: &BridgeConfig) -> io::Result<()> {
     let link = netlink.link(bridge).await?.ok_or(io::ErrorKind::NotFound);
     let link = link.map_err(io::Error::from).map_err(context("finding the bridge"))?;
     let veth = BridgeVethPair {
-        host_end: &config.host_device("trial"),
+        host_end: &config.host_veth_name("trial"),
         container_end: "eth0",
         bridge: link.index,
         mtu: 1500,
@@ -138,14 +138,14 @@ impl LocalRoute {
 
 /// Checks a subnet against the existing routes, ignoring our own routes via `bridge`. A wider route is not fatal,
 /// because our route is more specific and takes precedence.
-pub fn conflicts(subnet: Subnet, bridge: &str, routes: &[LocalRoute]) -> SubnetConflicts {
+pub fn subnet_conflicts(subnet: Subnet, bridge: &str, routes: &[LocalRoute]) -> SubnetConflicts {
     let mut result = SubnetConflicts::default();
     for route in routes.iter().filter(|r| r.prefix_len > 0 && r.device != bridge) {
         let mask = u32::MAX << (32 - u32::from(route.prefix_len));
         if subnet.contains(route.destination) && route.prefix_len >= subnet.prefix_len() {
-            result.taken.get_or_insert_with(|| route.device.clone());
+            result.conflicting_device.get_or_insert_with(|| route.device.clone());
         } else if u32::from(subnet.network()) & mask == u32::from(route.destination) & mask {
-            result.shadowed.push(route.device.clone());
+            result.shadowed_devices.push(route.device.clone());
         }
     }
     result
@@ -174,12 +174,18 @@ mod tests {
             route([10, 88, 0, 0], 16, "cluster0"),
             route([192, 168, 0, 0], 16, "eth1"),
         ];
-        assert_eq!(conflicts(subnet, "cluster0", &routes), SubnetConflicts::default());
+        assert_eq!(subnet_conflicts(subnet, "cluster0", &routes), SubnetConflicts::default());
         let narrower = [route([10, 88, 7, 0], 24, "tun0")];
-        assert_eq!(conflicts(subnet, "cluster0", &narrower).taken.as_deref(), Some("tun0"));
+        assert_eq!(
+            subnet_conflicts(subnet, "cluster0", &narrower).conflicting_device.as_deref(),
+            Some("tun0")
+        );
         let wider = [route([10, 0, 0, 0], 8, "eth0")];
-        let result = conflicts(subnet, "cluster0", &wider);
-        assert_eq!((result.taken, result.shadowed), (None, vec!["eth0".to_owned()]));
+        let result = subnet_conflicts(subnet, "cluster0", &wider);
+        assert_eq!(
+            (result.conflicting_device, result.shadowed_devices),
+            (None, vec!["eth0".to_owned()])
+        );
     }
 
     #[test]

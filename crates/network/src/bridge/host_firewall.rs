@@ -102,7 +102,7 @@ enum FirewallOwner {
     Firewalld,
     Docker,
     Iptables,
-    Manual,
+    CustomNftables,
 }
 
 const CONTAINER_TRAFFIC: [FirewallTraffic; 3] =
@@ -140,8 +140,9 @@ impl TrafficPath<'_> {
             protocol,
             port,
             is_reply: traffic == FirewallTraffic::Reply,
-            // A rule for specific senders may cover the cluster's nodes.
-            is_optimistic: matches!(traffic, FirewallTraffic::Inbound(_)),
+            // A rule that admits only specific senders counts as open, because these senders may be the cluster's
+            // nodes.
+            allows_uncertain_accept: matches!(traffic, FirewallTraffic::Inbound(_)),
         }
     }
 
@@ -237,12 +238,14 @@ impl TrafficPath<'_> {
         if !self.allows_host_egress(ruleset) {
             return false;
         }
-        let (mut changed, mut has_zone) = (false, false);
+        let (mut changed, mut is_zone_assigned) = (false, false);
         for traffic in CONTAINER_TRAFFIC {
             for (_, location) in self.find_drops(traffic, ruleset) {
                 let owner = detect_owner(&location, ruleset);
                 // One zone assignment covers all kinds of traffic.
-                if owner == FirewallOwner::Firewalld && std::mem::replace(&mut has_zone, true) {
+                if owner == FirewallOwner::Firewalld
+                    && std::mem::replace(&mut is_zone_assigned, true)
+                {
                     continue;
                 }
                 let Some((program, arguments)) =
@@ -275,13 +278,13 @@ fn split_arguments(arguments: &str) -> Vec<&str> {
 }
 
 fn qualified_chain(location: &DropLocation) -> String {
-    format!("{} {} {}", location.family, location.table, location.chain)
+    format!("{} {} {}", location.family, location.table, location.base_chain)
 }
 
 fn detect_owner(location: &DropLocation, ruleset: &HostRuleset) -> FirewallOwner {
     match location.backend {
         FirewallBackend::Nftables if location.table == "firewalld" => FirewallOwner::Firewalld,
-        FirewallBackend::Nftables => FirewallOwner::Manual,
+        FirewallBackend::Nftables => FirewallOwner::CustomNftables,
         _ if UFW_MARKER_CHAINS.iter().any(|chain| ruleset.jumps_to(location, chain)) => {
             FirewallOwner::Ufw
         }
@@ -329,12 +332,12 @@ fn auto_fix_command(
             return Some(("firewall-cmd", format!("--zone=trusted --add-interface={bridge}")));
         }
         // Host ports that a firewall blocks stay blocked for containers.
-        (FirewallOwner::Manual, _) | (_, FirewallTraffic::ToHost) => return None,
+        (FirewallOwner::CustomNftables, _) | (_, FirewallTraffic::ToHost) => return None,
         _ if !is_default_drop => return None,
         (FirewallOwner::Ufw, _) => format!("-A {UFW_AFTER_FORWARD}"),
-        _ => match location.rule {
-            Some(rule) => format!("-I {} {rule}", location.chain),
-            None => format!("-A {}", location.chain),
+        _ => match location.rule_number {
+            Some(rule) => format!("-I {} {rule}", location.base_chain),
+            None => format!("-A {}", location.base_chain),
         },
     };
     Some((
@@ -376,7 +379,7 @@ fn remedy_text(
                 (FirewallOwner::Docker, FirewallTraffic::Outbound | FirewallTraffic::Reply) => {
                     "DOCKER-USER"
                 }
-                _ => &location.chain,
+                _ => &location.base_chain,
             };
             let command = |traffic| {
                 format!(
@@ -387,7 +390,7 @@ fn remedy_text(
             };
             format_commands(traffic, command)
         }
-        (FirewallOwner::Manual, _) => {
+        (FirewallOwner::CustomNftables, _) => {
             let command = |traffic| {
                 let packets = match traffic {
                     FirewallTraffic::Outbound | FirewallTraffic::ToHost => {
@@ -414,8 +417,8 @@ fn ufw_remedy(program: &str, location: &DropLocation, rule: &str) -> String {
     if !location.dropping_chain.as_deref().is_some_and(|chain| UFW_USER_CHAINS.contains(&chain)) {
         return format!("`{program} allow {rule}`");
     }
-    // The first command puts the rule before any broader user rule. A user rule with the same match is changed only by
-    // the second command.
+    // `prepend allow` puts the rule before any broader deny rule of the user. If a user rule matches exactly the same
+    // packets, `prepend` leaves it unchanged, so a plain `allow` follows to replace it.
     format!("`{program} prepend allow {rule} && {program} allow {rule}`")
 }
 

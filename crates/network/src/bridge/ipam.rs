@@ -12,7 +12,7 @@ use super::subnet::Subnet;
 #[derive(Debug)]
 pub struct Ipam {
     subnet: Subnet,
-    used: Vec<u64>,
+    used_bitmap: Vec<u64>,
     /// The lowest index that was never allocated.
     next_unused: u32,
     /// Freed indexes, oldest first.
@@ -26,10 +26,10 @@ impl Ipam {
     /// Creates an allocator with `taken` marked as used. Other addresses below the highest taken address count as
     /// freed, because a previous worker process probably used them.
     pub fn new(subnet: Subnet, taken: &[Ipv4Addr]) -> Self {
-        let words = subnet.size().div_ceil(64) as usize;
+        let words = subnet.address_count().div_ceil(64) as usize;
         let mut ipam = Ipam {
             subnet,
-            used: vec![0; words],
+            used_bitmap: vec![0; words],
             next_unused: FIRST_HOST_INDEX,
             freed: VecDeque::new(),
         };
@@ -42,7 +42,7 @@ impl Ipam {
     }
 
     pub fn allocate(&mut self) -> Option<Ipv4Addr> {
-        let last = self.subnet.size() - 2; // excludes the broadcast address
+        let last = self.subnet.address_count() - 2; // excludes the broadcast address
         let index = if self.next_unused <= last {
             self.next_unused += 1;
             self.next_unused - 1
@@ -50,7 +50,7 @@ impl Ipam {
             self.freed.pop_front()?
         };
         self.set_used(index, true);
-        Some(self.subnet.nth(index))
+        Some(self.subnet.address_at(index))
     }
 
     /// Releases an address. Does nothing if the address is not allocated.
@@ -65,11 +65,11 @@ impl Ipam {
     }
 
     fn is_used(&self, index: u32) -> bool {
-        self.used[(index / 64) as usize] & (1 << (index % 64)) != 0
+        self.used_bitmap[(index / 64) as usize] & (1 << (index % 64)) != 0
     }
 
     fn set_used(&mut self, index: u32, used: bool) {
-        let word = &mut self.used[(index / 64) as usize];
+        let word = &mut self.used_bitmap[(index / 64) as usize];
         let bit = 1 << (index % 64);
         *word = if used { *word | bit } else { *word & !bit };
     }

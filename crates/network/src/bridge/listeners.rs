@@ -71,9 +71,10 @@ impl ListeningPorts {
     }
 
     /// Returns the requested ports that cannot be reached from outside the container.
-    pub fn unreachable(&self, ports: &[u16]) -> Vec<UnreachablePort> {
-        // The list of open ports is bounded, and managers derive from it the ports that a rollout waits for. Requested
-        // ports therefore have priority, starting with the ports of routes, which come last in `ports`.
+    pub fn find_unreachable(&self, ports: &[u16]) -> Vec<UnreachablePort> {
+        // An error lists at most `MAX_LISTED_PORTS` open ports, and managers read that list to decide which ports a
+        // rollout waits for. Requested ports are therefore listed in preference to other open ports. `ports` is read
+        // backwards, because the ports of routes have the highest priority and come last in it.
         let requested = ports.iter().rev().filter(|port| self.reachable.contains(port));
         let mut open = BTreeSet::new();
         for port in requested.chain(&self.reachable) {
@@ -158,7 +159,7 @@ mod tests {
     fn closed_port_description_lists_requested_open_ports() {
         let listeners =
             ListeningPorts { reachable: (1..=20).chain([3000]).collect(), loopback: [9229].into() };
-        let closed = listeners.unreachable(&[9229, 81, 3000]);
+        let closed = listeners.find_unreachable(&[9229, 81, 3000]);
         assert_eq!(closed.iter().map(UnreachablePort::port).collect::<Vec<_>>(), [9229, 81]);
         assert!(closed[0].to_string().ends_with("(open ports: 1, 2, 3, 4, 5, 6, 7, 3000)"));
         assert!(closed[1].to_string().ends_with("listen on 1, 2, 3, 4, 5, 6, 7, 3000)"));

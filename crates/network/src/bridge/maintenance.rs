@@ -26,15 +26,16 @@ const DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Lifetime of a cached result. It is shorter than the resync interval, so that each resync reads all rules.
 const CACHE_TTL: Duration = Duration::from_secs(55);
-/// This file exists once IPVS is loaded. IPVS balances connections, mostly without conntrack.
+/// This file exists once IPVS, the kernel's load balancer, is loaded. IPVS mostly bypasses conntrack, so the rules that
+/// drop segments which conntrack considers invalid are not loaded on such a host.
 const IPVS_PATH: &str = "/proc/thread-self/net/ip_vs";
 
 /// Keeps the firewall rules and forwarding settings of one bridge in their desired state.
 #[derive(Debug)]
 pub struct FirewallReconciler {
     changes: ChangeSubscription,
-    generation: GenerationReader,
-    loaded: Mutex<Option<LoadedTable>>,
+    generation_reader: GenerationReader,
+    loaded_table: Mutex<Option<LoadedTable>>,
     forwarders: OriginalForwarders,
     /// The inputs, time and result of the last full reconciliation.
     cache: Mutex<Option<(ReconcileInputs, Instant, Vec<NetworkNotice>)>>,
@@ -49,7 +50,7 @@ struct ReconcileInputs {
     links: Vec<Link>,
     routes: Vec<KernelRoute>,
     inbound: InboundPorts,
-    is_router: bool,
+    is_global_forwarding_on: bool,
     has_ipvs: bool,
 }
 
@@ -66,8 +67,8 @@ impl FirewallReconciler {
     pub fn new() -> io::Result<Self> {
         Ok(FirewallReconciler {
             changes: ChangeSubscription::subscribe()?,
-            generation: GenerationReader::open()?,
-            loaded: Mutex::default(),
+            generation_reader: GenerationReader::open()?,
+            loaded_table: Mutex::default(),
             forwarders: OriginalForwarders::default(),
             cache: Mutex::default(),
         })
@@ -93,11 +94,11 @@ impl FirewallReconciler {
         let (links, routes) = (netlink.links().await?, netlink.routes().await?);
         // Capture the inputs first, so that the next run detects any later change, including our own.
         let inputs = ReconcileInputs {
-            generation: self.generation.current().ok(),
+            generation: self.generation_reader.current().ok(),
             links,
             routes,
             inbound: inbound.clone(),
-            is_router: forwarding::is_router(),
+            is_global_forwarding_on: forwarding::is_global_forwarding_on(),
             has_ipvs: std::path::Path::new(IPVS_PATH).exists(),
         };
         if let Some(cached) = self.cached_notices(&inputs) {
@@ -152,7 +153,7 @@ impl FirewallReconciler {
         has_ipvs: bool,
     ) -> Result<(), nft::NftError> {
         let table = &config.nft_table;
-        let loaded = lock(&self.loaded).clone();
+        let loaded = lock(&self.loaded_table).clone();
         if let Some(loaded) = loaded.filter(|loaded| loaded.has_ipvs == has_ipvs) {
             if nft::list_table(table).await == Some(loaded.listing) {
                 return Ok(());
@@ -167,7 +168,7 @@ impl FirewallReconciler {
         }
         let listing = nft::list_table(table).await;
         let loaded = listing.map(|listing| LoadedTable { listing, has_ipvs });
-        *lock(&self.loaded) = loaded;
+        *lock(&self.loaded_table) = loaded;
         Ok(())
     }
 }

@@ -1,8 +1,8 @@
 //! Simulates the path of a packet through this host's firewall rules.
 //!
 //! The goal is to find the default verdict, for a packet that no specific rule targets. Conditions that cannot be
-//! evaluated here (marks, rate limits, address sets) count as not matching, unless the packet is evaluated
-//! optimistically. Only IPv4 is simulated, because containers on the bridge have no IPv6.
+//! evaluated here (marks, rate limits, address sets) count as not matching, unless the rule accepts and the packet has
+//! `allows_uncertain_accept` set. Only IPv4 is simulated, because containers on the bridge have no IPv6.
 
 mod iptables;
 mod nft;
@@ -42,7 +42,7 @@ pub struct SimulatedPacket<'a> {
     /// Whether the packet is a reply rather than the first packet of a connection.
     pub is_reply: bool,
     /// Whether a rule that only might match, such as a rule for specific senders, counts as accepting the packet.
-    pub is_optimistic: bool,
+    pub allows_uncertain_accept: bool,
 }
 
 /// The tool that manages a table of rules.
@@ -61,9 +61,9 @@ pub struct DropLocation {
     pub family: String,
     pub table: String,
     /// The base chain that the packet entered.
-    pub chain: String,
+    pub base_chain: String,
     /// The 1-based index of the base chain's rule that leads to the drop, or `None` if the chain's policy drops it.
-    pub rule: Option<usize>,
+    pub rule_number: Option<usize>,
     /// The chain that contains the dropping rule, if the base chain's rule is a jump.
     pub dropping_chain: Option<String>,
 }
@@ -87,7 +87,8 @@ struct FilterChain {
 /// The result of evaluating a chain for a packet.
 enum ChainOutcome {
     Accepted,
-    /// The packet was dropped in the named chain.
+    /// The packet was dropped in the named chain. The name is empty until `evaluate_chain` fills it in, and stays empty
+    /// for a drop in the base chain.
     Dropped(String),
     /// Evaluation continues in the calling chain, after the jump.
     Returned,
@@ -141,7 +142,7 @@ impl HostRuleset {
     /// nothing, because firewall tools leave their chains behind when they are disabled.
     pub fn jumps_to(&self, location: &DropLocation, target: &str) -> bool {
         let key = (location.backend, location.family.clone(), location.table.clone());
-        let base = self.tables.get(&key).and_then(|table| table.get(&location.chain));
+        let base = self.tables.get(&key).and_then(|table| table.get(&location.base_chain));
         let is_jump = |rule: &FirewallRule| matches!(&rule.verdict, RuleVerdict::Jump(name) if name == target);
         base.is_some_and(|base| base.rules.iter().any(is_jump))
     }
@@ -162,8 +163,8 @@ impl HostRuleset {
                         backend: *backend,
                         family: family.clone(),
                         table: table.clone(),
-                        chain: name.clone(),
-                        rule,
+                        base_chain: name.clone(),
+                        rule_number: rule,
                         dropping_chain,
                     });
                 }
@@ -209,7 +210,7 @@ fn evaluate_rule(
     let is_certain_match = match rule.matches(packet) {
         Some(false) => return None,
         Some(true) => true,
-        None if packet.is_optimistic => false,
+        None if packet.allows_uncertain_accept => false,
         None => return None,
     };
     let outcome = match &rule.verdict {

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::config::{self, BridgeConfig, NetworkNotice};
 use super::error::{BridgeError, bridge_error};
-use super::host_checks::{LocalRoute, conflicts};
+use super::host_checks::{LocalRoute, subnet_conflicts};
 use super::{BridgeAttachment, CONTAINER_DEVICE};
 use crate::kernel::netlink::{KernelRoute, Link, Netlink};
 use crate::kernel::netns;
@@ -37,7 +37,7 @@ pub(super) async fn ensure_device(
         .add_address(bridge.index, gateway, config.subnet.prefix_len())
         .await
         .map_err(step("setting its address"))?;
-    let up = netlink.set_up(bridge.index).await;
+    let up = netlink.set_link_up(bridge.index).await;
     up.map_err(step("bringing it up"))?;
     Ok(bridge)
 }
@@ -67,10 +67,10 @@ async fn adopt_attachment(
     bridge: &Link,
     id: &str,
 ) -> io::Result<Option<BridgeAttachment>> {
-    let Some(veth) = netlink.link(&config.host_device(id)).await? else {
+    let Some(veth) = netlink.link(&config.host_veth_name(id)).await? else {
         return Ok(None);
     };
-    if veth.controller != Some(bridge.index) {
+    if veth.bridge_index != Some(bridge.index) {
         // The bridge was deleted and recreated.
         netlink.attach_to_bridge(veth.index, bridge.index).await?;
     }
@@ -82,10 +82,10 @@ async fn adopt_attachment(
     };
     let addresses = namespace.netlink.addresses(device.index).await?;
     let address = addresses.iter().find(|(ip, _)| config.subnet.contains(*ip));
-    // Adding the default route is the last step of an attach.
+    // Adding the default route is the last step of an attach, so an attachment without that route is incomplete.
     let routes = namespace.netlink.routes().await?;
-    let complete = routes.iter().any(|route| route.prefix_len == 0);
-    Ok(address.filter(|_| complete).map(|(ip, _)| config.attachment(id, *ip)))
+    let has_default_route = routes.iter().any(|route| route.prefix_len == 0);
+    Ok(address.filter(|_| has_default_route).map(|(ip, _)| config.attachment(id, *ip)))
 }
 
 pub(super) async fn list_container_ids(dir: &Path) -> Result<Vec<String>, BridgeError> {
@@ -110,11 +110,11 @@ pub(super) fn check_routes(
 ) -> Result<Vec<NetworkNotice>, BridgeError> {
     let subnet = config.subnet;
     let local: Vec<LocalRoute> = routes.iter().map(|route| LocalRoute::new(route, links)).collect();
-    let result = conflicts(subnet, &config.bridge_name, &local);
-    match result.taken {
+    let result = subnet_conflicts(subnet, &config.bridge_name, &local);
+    match result.conflicting_device {
         Some(device) => Err(BridgeError::SubnetTaken { subnet, device }),
         None => {
-            let shadowed = result.shadowed.into_iter();
+            let shadowed = result.shadowed_devices.into_iter();
             Ok(shadowed.map(|device| NetworkNotice::ShadowsRoute { subnet, device }).collect())
         }
     }

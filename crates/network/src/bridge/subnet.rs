@@ -46,7 +46,7 @@ impl Subnet {
     }
 
     pub fn broadcast(self) -> Ipv4Addr {
-        Ipv4Addr::from(self.base + (self.size() - 1))
+        Ipv4Addr::from(self.base + (self.address_count() - 1))
     }
 
     pub fn contains(self, address: Ipv4Addr) -> bool {
@@ -55,11 +55,11 @@ impl Subnet {
     }
 
     /// Returns the number of addresses in the subnet, including the reserved addresses.
-    pub(crate) fn size(self) -> u32 {
+    pub(crate) fn address_count(self) -> u32 {
         1u32 << (32 - u32::from(self.prefix_len))
     }
 
-    pub(crate) fn nth(self, index: u32) -> Ipv4Addr {
+    pub(crate) fn address_at(self, index: u32) -> Ipv4Addr {
         Ipv4Addr::from(self.base + index)
     }
 

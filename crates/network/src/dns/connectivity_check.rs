@@ -17,7 +17,7 @@ use crate::router::GATEWAY;
 
 const DNS_PORT: u16 = 53;
 const QUERY_ATTEMPTS: usize = 2;
-/// Timeout of one query. The node's resolver finishes with its upstream servers within this time.
+/// Timeout of one query. It is long enough for the node's resolver to try its upstream servers.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of addresses that are checked for one name.
@@ -40,7 +40,7 @@ pub enum ConnectOutcome {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NameCheckResult {
+pub struct ConnectivityReport {
     /// Outcomes for the addresses that the name resolves to.
     pub addresses: Vec<(Ipv4Addr, ConnectOutcome)>,
     /// Outcomes for the individual tasks of the service with this name.
@@ -49,11 +49,11 @@ pub struct NameCheckResult {
 
 /// Resolves `name` and connects to its addresses from the namespace at `netns`. Without a port, only reachability is
 /// checked.
-pub async fn check_name(
+pub async fn check_connectivity(
     netns: &Path,
     name: &str,
     port: Option<u16>,
-) -> io::Result<NameCheckResult> {
+) -> io::Result<ConnectivityReport> {
     let tasks = format!("tasks.{name}");
     let (addresses, tasks) = tokio::try_join!(resolve(netns, name), resolve(netns, &tasks))?;
     let port = port.unwrap_or(DEFAULT_PROBE_PORT);
@@ -68,7 +68,7 @@ pub async fn check_name(
         ))
     });
     let tasks = join_all(tasks).await.into_iter().collect::<io::Result<_>>()?;
-    Ok(NameCheckResult { addresses, tasks })
+    Ok(ConnectivityReport { addresses, tasks })
 }
 
 pub(super) fn netns_gone_error() -> io::Error {

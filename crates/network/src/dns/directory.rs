@@ -110,7 +110,7 @@ const HOSTNAME_PREFIX_LEN: usize = MAX_HOSTNAME_LEN - "-4294967295".len();
 
 /// Returns the default host name of a task: `SERVICE-SLOT`. The service name is truncated to fit, and characters that
 /// are invalid in a host name are replaced.
-pub fn hostname(service: &str, slot: &str) -> String {
+pub fn task_hostname(service: &str, slot: &str) -> String {
     sanitize_hostname(service, MAX_HOSTNAME_LEN.saturating_sub(slot.len() + 1)) + "-" + slot
 }
 

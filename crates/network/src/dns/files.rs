@@ -50,9 +50,12 @@ fn parse_nameserver(word: &str) -> Option<SocketAddr> {
 
 /// Generates a task's `resolv.conf`, which never changes while the task runs.
 ///
-/// The search list contains the user's domains, never the host's: glibc continues with the list when a service
-/// temporarily has no address, and a wildcard domain would then resolve to an unrelated host. musl uses the list only
-/// for names with fewer dots than `ndots`, and reads only the first occurrence of that option.
+/// The search list contains the user's domains, never the host's. When a service temporarily has no address, glibc
+/// tries the search domains next, and a wildcard record in one of the host's domains would then resolve to an unrelated
+/// host.
+///
+/// The default `ndots` is 1 if the user gave search domains, because musl uses the list only for names with fewer dots
+/// than `ndots`. The default is omitted if the user sets `ndots`, because musl reads only the first occurrence.
 pub fn resolv_conf(hostname: &str, search: &[String], options: &[String]) -> String {
     let mut text = format!("nameserver {GATEWAY}\n");
     // A single dot means an empty search list.
@@ -71,7 +74,7 @@ pub fn resolv_conf(hostname: &str, search: &[String], options: &[String]) -> Str
 
 /// Generates a task's `hosts` file, with the task's own name and the name-address pairs in `extra_hosts`. The address
 /// `host-gateway` is replaced by `host_gateway`, at which tasks reach their node.
-pub fn hosts(
+pub fn hosts_file(
     hostname: &str,
     address: Ipv4Addr,
     host_gateway: Ipv4Addr,
@@ -144,7 +147,7 @@ mod tests {
     fn hosts_file_lists_task_and_extra_hosts() {
         let extra_hosts = [("node", "host-gateway"), ("db", "192.0.2.9")]
             .map(|(name, address)| (name.to_owned(), address.to_owned()));
-        let text = hosts("web-1", [10, 1, 0, 2].into(), [169, 254, 2, 1].into(), &extra_hosts);
+        let text = hosts_file("web-1", [10, 1, 0, 2].into(), [169, 254, 2, 1].into(), &extra_hosts);
         assert!(text.ends_with("169.254.2.1\tnode\n192.0.2.9\tdb\n10.1.0.2\tweb-1\n"), "{text}");
     }
 }

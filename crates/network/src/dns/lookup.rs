@@ -5,8 +5,8 @@ use std::collections::{HashMap, HashSet};
 use std::net::Ipv4Addr;
 
 use super::directory::{
-    DnsAttachment, DnsClient, DnsClientTask, DnsDirectory, DnsService, DnsTask, hostname,
-    hostname_prefix,
+    DnsAttachment, DnsClient, DnsClientTask, DnsDirectory, DnsService, DnsTask, hostname_prefix,
+    task_hostname,
 };
 
 /// Labels of the cluster's DNS domain. Names below this domain are never forwarded.
@@ -17,14 +17,14 @@ pub const CLUSTER_DOMAIN: [&str; 2] = ["cluster", "internal"];
 pub struct NameIndex {
     pub directory: DnsDirectory,
     /// Service positions by lower-case name, both the full name and the short name within the application.
-    names: HashMap<String, Vec<usize>>,
-    aliases: HashMap<String, Vec<usize>>,
+    by_name: HashMap<String, Vec<usize>>,
+    by_alias: HashMap<String, Vec<usize>>,
     /// Service positions by the common prefix of their tasks' host names.
-    hostnames: HashMap<String, Vec<usize>>,
+    by_hostname_prefix: HashMap<String, Vec<usize>>,
     /// IDs of the networks that an application's services are attached to, by lower-case application name.
-    applications: HashMap<String, HashSet<String>>,
+    application_networks: HashMap<String, HashSet<String>>,
     /// Maps an address to the position of its service and, if it belongs to a task, of that task.
-    addresses: HashMap<Ipv4Addr, (usize, Option<usize>)>,
+    by_address: HashMap<Ipv4Addr, (usize, Option<usize>)>,
 }
 
 /// The result of a forward or reverse lookup.
@@ -47,26 +47,30 @@ impl NameIndex {
         let mut index = NameIndex::default();
         for (position, service) in directory.services.iter().enumerate() {
             for name in service.names() {
-                index.names.entry(name.to_ascii_lowercase()).or_default().push(position);
+                index.by_name.entry(name.to_ascii_lowercase()).or_default().push(position);
             }
-            index.hostnames.entry(hostname_prefix(&service.name)).or_default().push(position);
+            index
+                .by_hostname_prefix
+                .entry(hostname_prefix(&service.name))
+                .or_default()
+                .push(position);
             if let Some(application) = &service.application {
-                let networks = index.applications.entry(application.to_ascii_lowercase());
+                let networks = index.application_networks.entry(application.to_ascii_lowercase());
                 let ids = service.networks.iter().map(|network| network.network.clone());
                 networks.or_default().extend(ids);
             }
             for alias in service.networks.iter().flat_map(|network| &network.aliases) {
-                let positions = index.aliases.entry(alias.to_ascii_lowercase()).or_default();
+                let positions = index.by_alias.entry(alias.to_ascii_lowercase()).or_default();
                 if positions.last() != Some(&position) {
                     positions.push(position);
                 }
             }
             for address in service.networks.iter().filter_map(|network| network.address) {
-                index.addresses.insert(address, (position, None));
+                index.by_address.insert(address, (position, None));
             }
             for (task, entry) in service.tasks.iter().enumerate() {
                 for address in entry.addresses.values() {
-                    index.addresses.insert(*address, (position, Some(task)));
+                    index.by_address.insert(*address, (position, Some(task)));
                 }
             }
         }
@@ -102,7 +106,7 @@ impl NameIndex {
                 self.resolve_srv(client, &port[1..], service)
             }
             ["tasks", service @ ..] if !service.is_empty() => {
-                let tasks = |found: ServiceMatch<'_>| found.tasks(client, |_| true);
+                let tasks = |found: ServiceMatch<'_>| found.task_addresses(client, |_| true);
                 self.find_services(client, service).map(|found| collect_addresses(found, tasks))
             }
             _ => self
@@ -114,9 +118,11 @@ impl NameIndex {
     }
 
     /// Returns whether the name has the form of a service or task name of the client's application, or of an
-    /// application that shares a network with the client. Such names are not forwarded: many applications are named
-    /// like a public domain, and the public owner of `db.shop` must not receive a password. A client that is unrelated
-    /// to the application `ai` still resolves public `.ai` names.
+    /// application that shares a network with the client.
+    ///
+    /// Such names are not forwarded, because many applications are named like a top-level domain. If `db.shop` resolved
+    /// to a public host, the client would send its database password there. A client that is unrelated to the
+    /// application `ai` still resolves public `.ai` names.
     fn is_application_name(&self, client: &DnsClient, labels: &[&str]) -> bool {
         let service = match labels {
             [port, "_tcp" | "_udp", service @ ..] if port.starts_with('_') => service,
@@ -127,7 +133,7 @@ impl NameIndex {
         let [name, application] = service else { return false };
         let client_application = client.application.as_deref();
         client_application.is_some_and(|own_name| own_name.eq_ignore_ascii_case(application))
-            || self.applications.get(*application).is_some_and(|networks| {
+            || self.application_networks.get(*application).is_some_and(|networks| {
                 client.networks.iter().any(|network| networks.contains(network))
             })
             || self.was_removed(client, name, application)
@@ -148,7 +154,7 @@ impl NameIndex {
 
     /// Returns the name of an address, provided that its owner shares a network with the client.
     pub fn reverse_lookup(&self, client: &DnsClient, address: Ipv4Addr) -> LookupResult {
-        if let Some((service, task)) = self.addresses.get(&address) {
+        if let Some((service, task)) = self.by_address.get(&address) {
             let service = &self.directory.services[*service];
             let is_visible = shared_networks(client, service).any(|(network, _)| match task {
                 Some(task) => service.tasks[*task].addresses.get(network) == Some(&address),
@@ -196,9 +202,9 @@ impl NameIndex {
         };
         let in_application = |application: &str| {
             let by_name =
-                candidates(&self.names).filter(|service| is_in_application(service, application));
-            let by_alias =
-                candidates(&self.aliases).filter(|service| is_in_application(service, application));
+                candidates(&self.by_name).filter(|service| is_in_application(service, application));
+            let by_alias = candidates(&self.by_alias)
+                .filter(|service| is_in_application(service, application));
             let by_name = oldest_visible(client, by_name, None).map(|found| vec![found]);
             by_name.or_else(|| alias_owners(client, by_alias, name))
         };
@@ -206,13 +212,13 @@ impl NameIndex {
             return in_application(application);
         }
         let exact =
-            candidates(&self.names).filter(|service| service.name.eq_ignore_ascii_case(name));
+            candidates(&self.by_name).filter(|service| service.name.eq_ignore_ascii_case(name));
         client
             .application
             .as_deref()
             .and_then(in_application)
             .or_else(|| oldest_visible(client, exact, None).map(|found| vec![found]))
-            .or_else(|| alias_owners(client, candidates(&self.aliases), name))
+            .or_else(|| alias_owners(client, candidates(&self.by_alias), name))
     }
 
     /// Resolves a task name: `web-1`, or `web-1.web` as reverse lookups return it.
@@ -240,10 +246,11 @@ impl NameIndex {
         if self.find_services(client, &[service]).is_some() {
             return None;
         }
-        let positions = self.hostnames.get(&hostname_prefix(service)).into_iter().flatten();
+        let positions =
+            self.by_hostname_prefix.get(&hostname_prefix(service)).into_iter().flatten();
         let services = positions.map(|position| &self.directory.services[*position]);
-        let matching =
-            services.filter(|candidate| hostname(&candidate.name, slot).eq_ignore_ascii_case(name));
+        let matching = services
+            .filter(|candidate| task_hostname(&candidate.name, slot).eq_ignore_ascii_case(name));
         oldest_visible(client, matching, None)?.resolve_slot(client, slot)
     }
 
@@ -300,11 +307,15 @@ impl ServiceMatch<'_> {
         }
         match self.networks(client).next().and_then(|(_, network)| network.address) {
             Some(address) => vec![address],
-            None => self.tasks(client, |task| task.is_ready),
+            None => self.task_addresses(client, |task| task.is_ready),
         }
     }
 
-    fn tasks(&self, client: &DnsClient, predicate: impl Fn(&DnsTask) -> bool) -> Vec<Ipv4Addr> {
+    fn task_addresses(
+        &self,
+        client: &DnsClient,
+        predicate: impl Fn(&DnsTask) -> bool,
+    ) -> Vec<Ipv4Addr> {
         let tasks = self.service.tasks.iter().filter(|task| predicate(task));
         tasks.filter_map(|task| self.address_of(client, task)).collect()
     }

@@ -16,7 +16,7 @@ use crate::kernel::netns;
 
 /// The ICMP type of an echo request. The kernel fills in the identifier and the checksum.
 const ICMP_ECHO_REQUEST: u8 = 8;
-const HEADER_BYTES: usize = 28;
+const IP_AND_ICMP_HEADER_BYTES: usize = 28;
 const SMALL_PACKET_BYTES: usize = 64;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Several attempts are needed, because the first may only make the kernel discover the path MTU.
@@ -39,7 +39,8 @@ async fn ping(netns: &Path, to: Ipv4Addr, max_size: usize) -> io::Result<bool> {
         };
         let socket = netns::run_in_pinned(netns, open).await?.ok_or_else(netns_gone_error)?;
         let size = usize::try_from(getsockopt(&socket, IpMtu)?).unwrap_or_default().min(max_size);
-        let mut packet = vec![0; size.saturating_sub(HEADER_BYTES).max(HEADER_BYTES)];
+        let mut packet =
+            vec![0; size.saturating_sub(IP_AND_ICMP_HEADER_BYTES).max(IP_AND_ICMP_HEADER_BYTES)];
         packet[0] = ICMP_ECHO_REQUEST;
         let socket = UdpSocket::from_std(StdSocket::from(socket))?;
         let exchange = async {

@@ -37,7 +37,7 @@ struct ResolverInner {
     udp: UdpSocket,
     tcp: TcpListener,
     index: RwLock<Arc<NameIndex>>,
-    upstream: ResolvConfCache,
+    host_resolv_conf: ResolvConfCache,
     /// Number of permits that each client address holds.
     in_flight: Mutex<HashMap<Ipv4Addr, usize>>,
 }
@@ -70,7 +70,7 @@ impl DnsResolver {
             udp,
             tcp,
             index: RwLock::default(),
-            upstream: ResolvConfCache::new(resolv_conf),
+            host_resolv_conf: ResolvConfCache::new(resolv_conf),
             in_flight: Mutex::default(),
         })))
     }
@@ -161,17 +161,17 @@ impl ResolverInner {
     }
 
     async fn forward(&self, client: Ipv4Addr, query: &[u8], transport: DnsTransport) -> Vec<u8> {
-        let custom = {
+        let task_servers = {
             let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
             index.directory.askers.get(&client).map(|client| client.resolvers.clone())
         };
-        let custom: Vec<SocketAddr> = custom
+        let task_servers: Vec<SocketAddr> = task_servers
             .unwrap_or_default()
             .into_iter()
             .map(|server| (server, DNS_PORT).into())
             .collect();
-        let resolvers = self.upstream.resolvers();
-        let servers = if custom.is_empty() { &resolvers.servers } else { &custom };
+        let resolvers = self.host_resolv_conf.resolvers();
+        let servers = if task_servers.is_empty() { &resolvers.servers } else { &task_servers };
         let response = upstream::forward_query(servers, query, transport).await;
         response.unwrap_or_else(|| servfail_response(query))
     }

@@ -65,7 +65,7 @@ impl NameIndex {
             (OpCode::Query, [query]) if query.query_class == DNSClass::IN => {
                 match self.add_records(from, &query.name, query.query_type, &mut response) {
                     Some(code) => code,
-                    None if self.is_isolated(from) => ResponseCode::Refused,
+                    None if self.is_client_isolated(from) => ResponseCode::Refused,
                     None => return QueryAction::Forward,
                 }
             }
@@ -78,7 +78,7 @@ impl NameIndex {
         encode_truncated(response, limit.into()).map_or(QueryAction::Ignore, QueryAction::Respond)
     }
 
-    fn is_isolated(&self, from: Ipv4Addr) -> bool {
+    fn is_client_isolated(&self, from: Ipv4Addr) -> bool {
         self.directory.askers.get(&from).is_some_and(|client| client.is_isolated)
     }
 
@@ -90,7 +90,7 @@ impl NameIndex {
         kind: RecordType,
         response: &mut Message,
     ) -> Option<ResponseCode> {
-        // The client may be a task that is just starting, so make it retry.
+        // An unknown source address may belong to a task that is just starting. SERVFAIL makes that task retry.
         let Some(client) = self.directory.askers.get(&from) else {
             return Some(ResponseCode::ServFail);
         };

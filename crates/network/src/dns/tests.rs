@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 
-use super::directory::{DnsClient, DnsClientTask, DnsDirectory, RemovedNames, hostname};
+use super::directory::{DnsClient, DnsClientTask, DnsDirectory, RemovedNames, task_hostname};
 use super::lookup::NameIndex;
 use super::response::{DnsTransport, QueryAction};
 use super::sample::{CLIENT, SHOP_CLIENT, index};
@@ -17,11 +17,11 @@ fn build_query(name: &str, kind: RecordType) -> Message {
     message
 }
 
-fn reply(from: Ipv4Addr, query: &Message, transport: DnsTransport) -> Option<Message> {
-    reply_from(&index(), from, query, transport)
+fn query_sample(from: Ipv4Addr, query: &Message, transport: DnsTransport) -> Option<Message> {
+    query_index(&index(), from, query, transport)
 }
 
-fn reply_from(
+fn query_index(
     index: &NameIndex,
     from: Ipv4Addr,
     query: &Message,
@@ -47,7 +47,7 @@ fn resolve_sample(from: Ipv4Addr, name: &str) -> Option<Vec<u8>> {
 fn resolve_in(index: &NameIndex, from: Ipv4Addr, name: &str) -> Option<Vec<u8>> {
     let query = build_query(name, RecordType::A);
     let response =
-        reply_from(index, from, &query, DnsTransport::Tcp).expect("the query is not forwarded");
+        query_index(index, from, &query, DnsTransport::Tcp).expect("the query is not forwarded");
     if response.metadata.response_code == ResponseCode::NXDomain {
         return None;
     }
@@ -129,7 +129,7 @@ fn task_with_siblings_resolves_the_virtual_ip() {
 fn alias_may_be_a_public_domain_name() {
     assert_eq!(resolve_sample(CLIENT, "sso.example.com."), Some(vec![200]));
     let other = build_query("www.example.com.", RecordType::A);
-    assert!(reply(CLIENT, &other, DnsTransport::Tcp).is_none(), "other names are forwarded");
+    assert!(query_sample(CLIENT, &other, DnsTransport::Tcp).is_none(), "other names are forwarded");
 }
 
 #[test]
@@ -196,14 +196,14 @@ fn slot_resolves_to_newest_ready_task() {
 
 #[test]
 fn task_resolves_by_host_name() {
-    assert_eq!(hostname("shop_web", "1"), "shop-web-1");
+    assert_eq!(task_hostname("shop_web", "1"), "shop-web-1");
     let mut directory = index().directory;
     let mut set_name =
         |position: usize, name: &str| directory.services[position].name = name.to_owned();
     let long = "Long_".repeat(20);
     set_name(0, "my_web");
     set_name(2, &long);
-    let long_hostname = hostname(&long, "2");
+    let long_hostname = task_hostname(&long, "2");
     assert_eq!(long_hostname.len(), 63);
     let resolve = |directory: &DnsDirectory, name: &str| {
         resolve_in(&NameIndex::new(directory.clone()), CLIENT, name)
@@ -225,7 +225,7 @@ fn task_resolves_by_host_name() {
 #[test]
 fn srv_targets_resolve_to_addresses() {
     let request = build_query("_6379._tcp.web.", RecordType::SRV);
-    let response = reply(CLIENT, &request, DnsTransport::Udp).unwrap();
+    let response = query_sample(CLIENT, &request, DnsTransport::Udp).unwrap();
     assert_eq!((response.answers.len(), response.additionals.len()), (2, 2));
     for record in &response.answers {
         let RData::SRV(srv) = &record.data else { panic!("{record:?}") };
@@ -237,7 +237,8 @@ fn srv_targets_resolve_to_addresses() {
 #[test]
 fn reverse_lookup_returns_visible_names() {
     let name = |text: &str| {
-        let response = reply(CLIENT, &build_query(text, RecordType::PTR), DnsTransport::Udp)?;
+        let response =
+            query_sample(CLIENT, &build_query(text, RecordType::PTR), DnsTransport::Udp)?;
         let found = response.answers.first().map(|record| record.data.to_string());
         Some(found.unwrap_or_else(|| response.metadata.response_code.to_string()))
     };
@@ -275,7 +276,7 @@ fn ipv6_networks_have_aaaa_and_ptr_records() {
 #[test]
 fn missing_record_type_returns_empty_noerror() {
     for kind in [RecordType::AAAA, RecordType::MX, RecordType::TXT] {
-        let response = reply(CLIENT, &build_query("web.", kind), DnsTransport::Udp).unwrap();
+        let response = query_sample(CLIENT, &build_query("web.", kind), DnsTransport::Udp).unwrap();
         assert_eq!(response.metadata.response_code, ResponseCode::NoError);
         assert!(response.answers.is_empty() && response.metadata.authoritative);
     }
@@ -285,7 +286,7 @@ fn missing_record_type_returns_empty_noerror() {
 fn external_names_are_forwarded() {
     for name in ["example.com.", "tasks.example.com.", "_http._tcp.example.com."] {
         assert_eq!(
-            reply(CLIENT, &build_query(name, RecordType::A), DnsTransport::Udp),
+            query_sample(CLIENT, &build_query(name, RecordType::A), DnsTransport::Udp),
             None,
             "{name}"
         );
@@ -298,7 +299,8 @@ fn unknown_names_of_an_application_are_not_forwarded() {
     for name in ["db.shop.", "DB.Shop.", "tasks.db.shop.", "db-1.db.shop."] {
         assert_eq!(resolve_in(&index, CLIENT, name), None, "{name}");
     }
-    let send = |name, kind| reply_from(&index, CLIENT, &build_query(name, kind), DnsTransport::Udp);
+    let send =
+        |name, kind| query_index(&index, CLIENT, &build_query(name, kind), DnsTransport::Udp);
     let srv_response =
         send("_5432._tcp.db.shop.", RecordType::SRV).expect("the query is not forwarded");
     assert_eq!(srv_response.metadata.response_code, ResponseCode::NXDomain);
@@ -316,7 +318,7 @@ fn application_does_not_shadow_domains_for_unrelated_clients() {
     directory.askers.get_mut(&SHOP_CLIENT).unwrap().application = Some("ai".to_owned());
     let public_query = build_query("x.ai.", RecordType::A);
     let mut index = NameIndex::new(directory.clone());
-    assert_eq!(reply_from(&index, CLIENT, &public_query, DnsTransport::Udp), None);
+    assert_eq!(query_index(&index, CLIENT, &public_query, DnsTransport::Udp), None);
     assert_eq!(resolve_in(&index, SHOP_CLIENT, "x.ai."), None, "the client's own application");
     directory.services[3].networks[0].network = "1".to_owned();
     index = NameIndex::new(directory);
@@ -338,7 +340,7 @@ fn names_of_a_removed_application_are_not_forwarded() {
     // The first name never belonged to a service, and the second was in a network that the client is not in.
     for name in ["news.market.", "db.ai."] {
         let query = build_query(name, RecordType::A);
-        assert_eq!(reply_from(&index, CLIENT, &query, DnsTransport::Udp), None, "{name}");
+        assert_eq!(query_index(&index, CLIENT, &query, DnsTransport::Udp), None, "{name}");
     }
     assert_eq!(resolve_in(&index, CLIENT, "web.shop."), Some(vec![201]), "redeployed service");
 }
@@ -371,7 +373,7 @@ fn services_resolve_under_search_domains() {
         (SHOP_CLIENT, "web.lan."),
     ] {
         let query = build_query(name, RecordType::A);
-        assert_eq!(reply_from(&index, from, &query, DnsTransport::Udp), None, "{name}");
+        assert_eq!(query_index(&index, from, &query, DnsTransport::Udp), None, "{name}");
     }
 }
 
@@ -391,9 +393,9 @@ fn queries_of_an_isolated_task_are_refused_instead_of_forwarded() {
         let query = build_query(name, kind);
         for transport in [DnsTransport::Udp, DnsTransport::Tcp] {
             let response =
-                reply_from(&index, CLIENT, &query, transport).expect("the query is not forwarded");
+                query_index(&index, CLIENT, &query, transport).expect("the query is not forwarded");
             assert_eq!(response.metadata.response_code, ResponseCode::Refused, "{name}");
-            assert_eq!(reply_from(&index, SHOP_CLIENT, &query, transport), None, "{name}");
+            assert_eq!(query_index(&index, SHOP_CLIENT, &query, transport), None, "{name}");
         }
     }
 }
@@ -402,21 +404,22 @@ fn queries_of_an_isolated_task_are_refused_instead_of_forwarded() {
 fn unknown_client_gets_servfail() {
     let unknown_client = Ipv4Addr::new(10, 9, 9, 9);
     let response =
-        reply(unknown_client, &build_query("web.", RecordType::A), DnsTransport::Udp).unwrap();
+        query_sample(unknown_client, &build_query("web.", RecordType::A), DnsTransport::Udp)
+            .unwrap();
     assert_eq!(response.metadata.response_code, ResponseCode::ServFail);
 }
 
 #[test]
 fn large_udp_response_is_truncated() {
     let mut request = build_query("tasks.many.", RecordType::A);
-    let over_tcp = reply(CLIENT, &request, DnsTransport::Tcp).unwrap();
+    let over_tcp = query_sample(CLIENT, &request, DnsTransport::Tcp).unwrap();
     assert_eq!((over_tcp.answers.len(), over_tcp.metadata.truncation), (200, false));
-    let over_udp = reply(CLIENT, &request, DnsTransport::Udp).unwrap();
+    let over_udp = query_sample(CLIENT, &request, DnsTransport::Udp).unwrap();
     assert!(over_udp.metadata.truncation && over_udp.to_vec().unwrap().len() <= 512);
     assert_eq!(over_udp.answers.len(), 30);
     request.set_edns(Edns::new());
     request.edns.as_mut().unwrap().set_max_payload(4096);
-    let with_edns = reply(CLIENT, &request, DnsTransport::Udp).unwrap();
+    let with_edns = query_sample(CLIENT, &request, DnsTransport::Udp).unwrap();
     assert!(with_edns.answers.len() > 70 && with_edns.to_vec().unwrap().len() <= 1232);
 }
 

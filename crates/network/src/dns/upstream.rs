@@ -66,12 +66,12 @@ pub async fn forward_query(
             |error| tracing::debug!(%server, %error, "failed to query an upstream resolver"),
         )
     });
-    first_response(requests).await
+    first_usable_response(requests).await
 }
 
 /// Returns the first usable response, or else the first server failure. Earlier queries stay pending while later ones
 /// start.
-async fn first_response(
+async fn first_usable_response(
     mut servers: impl ExactSizeIterator<Item = impl Future<Output = io::Result<Vec<u8>>>>,
 ) -> Option<Vec<u8>> {
     let deadline = Instant::now() + FORWARD_TIMEOUT;
@@ -212,7 +212,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(*delay)).await;
             Ok(vec![0, 0, 0x80, *code])
         });
-        let response = first_response(servers).await;
+        let response = first_usable_response(servers).await;
         (start.elapsed().as_millis(), response.map(|response| response[3]))
     }
 

@@ -58,12 +58,12 @@ pub fn abort_matching(should_abort: impl Fn(SocketAddr, SocketAddr) -> bool) -> 
         setsockopt(&opened, ReceiveTimeout, &TimeVal::seconds(RECV_TIMEOUT_SECS))?;
         io::Result::Ok(opened)
     };
-    let (list, destroy) = (open()?, open()?);
+    let (dump_socket, destroy_socket) = (open()?, open()?);
     for family in FAMILIES {
         let request =
             [&OPEN_STATES.to_ne_bytes()[..], &[0; SOCKET_ID.end - SOCKET_ID.start]].concat();
         send(
-            &list,
+            &dump_socket,
             &encode_message(
                 SOCK_DIAG_BY_FAMILY,
                 NLM_F_REQUEST | NLM_F_DUMP,
@@ -71,18 +71,18 @@ pub fn abort_matching(should_abort: impl Fn(SocketAddr, SocketAddr) -> bool) -> 
                 &request,
             ),
         )?;
-        for_each_socket(&list, |entry| {
+        for_each_socket(&dump_socket, |entry| {
             if parse_addresses(family, entry)
                 .is_some_and(|(local, remote)| should_abort(local, remote))
             {
                 let request = [&u32::MAX.to_ne_bytes()[..], &entry[SOCKET_ID]].concat();
                 let flags = NLM_F_REQUEST | NLM_F_ACK;
                 send(
-                    &destroy,
+                    &destroy_socket,
                     &encode_message(SOCK_DESTROY, flags, [family, IPPROTO_TCP, 0, 0], &request),
                 )?;
                 let mut response = [0; 4096];
-                let length = recv(destroy.as_raw_fd(), &mut response, MsgFlags::empty())?;
+                let length = recv(destroy_socket.as_raw_fd(), &mut response, MsgFlags::empty())?;
                 // Other errors mean that the connection has already closed.
                 if is_unsupported(&response[..length]) {
                     WARN_UNSUPPORTED.call_once(|| {
@@ -105,12 +105,12 @@ fn is_unsupported(response: &[u8]) -> bool {
 }
 
 fn for_each_socket(
-    list: &OwnedFd,
+    dump_socket: &OwnedFd,
     mut visit: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; 64 << 10];
     loop {
-        let length = recv(list.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
+        let length = recv(dump_socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
         let mut rest = &buffer[..length];
         while let Some((kind, _, next)) = next_message(rest) {
             if kind == NLMSG_DONE || kind == NLMSG_ERROR {

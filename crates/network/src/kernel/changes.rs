@@ -17,8 +17,8 @@ const NETCONF_GROUP: u32 = 1 << 23;
 /// A subscription to changes in the network namespace of the thread that created it.
 #[derive(Debug, Clone)]
 pub struct ChangeSubscription {
-    rules: Arc<UnixDatagram>,
-    settings: Arc<UnixDatagram>,
+    nftables_socket: Arc<UnixDatagram>,
+    netconf_socket: Arc<UnixDatagram>,
 }
 
 impl ChangeSubscription {
@@ -32,16 +32,16 @@ impl ChangeSubscription {
             UnixDatagram::from_std(socket.into()).map(Arc::new)
         };
         Ok(ChangeSubscription {
-            rules: open(SockProtocol::NetlinkNetFilter, NFTABLES_GROUP)?,
-            settings: open(SockProtocol::NetlinkRoute, NETCONF_GROUP)?,
+            nftables_socket: open(SockProtocol::NetlinkNetFilter, NFTABLES_GROUP)?,
+            netconf_socket: open(SockProtocol::NetlinkRoute, NETCONF_GROUP)?,
         })
     }
 
     /// Waits for a change. The caller must re-read the state, because notifications may be coalesced or lost.
     pub async fn changed(&self) -> io::Result<()> {
         tokio::select! {
-            result = drain_notifications(&self.rules) => result,
-            result = drain_notifications(&self.settings) => result,
+            result = drain_notifications(&self.nftables_socket) => result,
+            result = drain_notifications(&self.netconf_socket) => result,
         }
     }
 }

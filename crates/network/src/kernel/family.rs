@@ -16,7 +16,7 @@ pub enum IpFamily {
 }
 
 impl IpFamily {
-    pub fn ip(self, address: Ipv4Addr) -> IpAddr {
+    pub fn to_kernel_ip(self, address: Ipv4Addr) -> IpAddr {
         match self {
             IpFamily::Ipv4 => address.into(),
             IpFamily::Ipv6(prefix) => prefix.embed(address).into(),
@@ -33,16 +33,16 @@ impl IpFamily {
         }
     }
 
-    pub fn prefix(self, (address, length): Ipv4Cidr) -> (IpAddr, u8) {
+    pub fn to_kernel_cidr(self, (address, length): Ipv4Cidr) -> (IpAddr, u8) {
         match self {
             IpFamily::Ipv4 => (address.into(), length),
             // A default route covers all IPv6 addresses, not only the cluster's prefix.
             IpFamily::Ipv6(_) if length == 0 => (Ipv6Addr::UNSPECIFIED.into(), 0),
-            IpFamily::Ipv6(_) => (self.ip(address), Ipv6Prefix::LENGTH + length),
+            IpFamily::Ipv6(_) => (self.to_kernel_ip(address), Ipv6Prefix::LENGTH + length),
         }
     }
 
-    pub fn extract_ipv4_prefix(self, address: Option<IpAddr>, length: u8) -> Option<Ipv4Cidr> {
+    pub fn extract_ipv4_cidr(self, address: Option<IpAddr>, length: u8) -> Option<Ipv4Cidr> {
         match (self, address) {
             (_, None) => (length == 0).then_some((Ipv4Addr::UNSPECIFIED, 0)),
             (IpFamily::Ipv4, Some(address)) => Some((self.extract_ipv4(address)?, length)),
@@ -76,7 +76,7 @@ impl IpFamily {
     }
 
     pub fn octets(self, address: Ipv4Addr) -> Vec<u8> {
-        match self.ip(address) {
+        match self.to_kernel_ip(address) {
             IpAddr::V4(ip) => ip.octets().to_vec(),
             IpAddr::V6(ip) => ip.octets().to_vec(),
         }

@@ -42,7 +42,7 @@ pub(super) fn send(socket: &OwnedFd, messages: &[u8]) -> io::Result<()> {
 pub(super) fn encode_message(
     kind: u16,
     flags: u16,
-    family: [u8; FAMILY_HEADER_LEN],
+    family_header: [u8; FAMILY_HEADER_LEN],
     attributes: &[u8],
 ) -> Vec<u8> {
     let length =
@@ -52,7 +52,7 @@ pub(super) fn encode_message(
     message.extend(kind.to_ne_bytes());
     message.extend(flags.to_ne_bytes());
     message.extend([0; 8]);
-    message.extend(family);
+    message.extend(family_header);
     message.extend(attributes);
     message
 }

@@ -47,7 +47,7 @@ pub struct Link {
     pub is_bridge: bool,
     pub is_up: bool,
     /// Index of the bridge that the device is attached to.
-    pub controller: Option<u32>,
+    pub bridge_index: Option<u32>,
 }
 
 /// An IPv4 route of the main table.
@@ -79,7 +79,7 @@ impl Netlink {
     }
 
     /// Returns an IPv6 handle to the same socket. IPv4 addresses passed to it are embedded in `prefix`.
-    pub fn ipv6(&self, prefix: Ipv6Prefix) -> Self {
+    pub fn with_ipv6_prefix(&self, prefix: Ipv6Prefix) -> Self {
         Netlink { family: IpFamily::Ipv6(prefix), ..self.clone() }
     }
 
@@ -125,7 +125,7 @@ impl Netlink {
         added.map_err(into_io)
     }
 
-    pub async fn set_up(&self, index: u32) -> io::Result<()> {
+    pub async fn set_link_up(&self, index: u32) -> io::Result<()> {
         let message = LinkUnspec::new_with_index(index).up().build();
         let set = self.handle.link().set(message).execute().await;
         set.map_err(into_io)
@@ -177,11 +177,11 @@ impl Netlink {
             AddressAttribute::Address(ip) if ip.is_ipv6() => Some(*ip),
             _ => None,
         });
-        self.family.extract_ipv4_prefix(Some(ip?), message.header.prefix_len)
+        self.family.extract_ipv4_cidr(Some(ip?), message.header.prefix_len)
     }
 
     pub async fn add_address(&self, index: u32, ip: Ipv4Addr, prefix_len: u8) -> io::Result<()> {
-        let (ip, length) = self.family.prefix((ip, prefix_len));
+        let (ip, length) = self.family.to_kernel_cidr((ip, prefix_len));
         let mut request = self.handle.address().add(index, ip, length);
         if ip.is_ipv6() {
             // The address is unique, so skip duplicate address detection and make it usable immediately.
@@ -223,13 +223,13 @@ fn parse_link(message: &LinkMessage) -> Link {
         mtu: 0,
         is_bridge: false,
         is_up: message.header.flags.contains(LinkFlags::Up),
-        controller: None,
+        bridge_index: None,
     };
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
-            LinkAttribute::Controller(index) => link.controller = Some(*index),
+            LinkAttribute::Controller(index) => link.bridge_index = Some(*index),
             LinkAttribute::LinkInfo(infos) => {
                 link.is_bridge |= infos.contains(&LinkInfo::Kind(InfoKind::Bridge));
             }

@@ -82,7 +82,7 @@ pub async fn run_in_scratch<T: Send + 'static>(
 
 /// Pins an existing namespace to `path` again, after another program removed the file.
 pub fn pin(netns: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
-    release(path)?;
+    unpin(path)?;
     File::create_new(path)?;
     let (none, fd_path) = (None::<&str>, format!("/proc/self/fd/{}", netns.as_raw_fd()));
     Ok(mount(Some(fd_path.as_str()), path, none, MsFlags::MS_BIND, none)?)
@@ -118,7 +118,7 @@ pub fn open_pinned(path: &Path) -> io::Result<Option<OwnedFd>> {
 }
 
 /// Unmounts the namespace and removes its file. Succeeds if either is already gone.
-pub fn release(path: &Path) -> io::Result<()> {
+pub fn unpin(path: &Path) -> io::Result<()> {
     // A crash can leave several mounts stacked on one file.
     for _ in 0..MAX_MOUNTS_PER_FILE {
         match umount2(path, MntFlags::MNT_DETACH) {

@@ -1,7 +1,7 @@
 //! Runs `nft` and other firewall tools, which are this process's only means of writing rules.
 //!
-//! The names of our chains, sets and maps begin with `cl_`. A keyword of nft cannot be a name, and its releases add
-//! keywords, as 1.1.6 added `tunnel`.
+//! The names of our chains, sets and maps begin with `cl_`, so that they never collide with a keyword. nft rejects a
+//! keyword as a name, and new releases add keywords: 1.1.6 added `tunnel`.
 //!
 //! `nft` is looked up in `PATH`. To test another release, put its directory first in the `PATH` of this crate's tests.
 
@@ -30,8 +30,8 @@ pub async fn load(script: &str) -> Result<(), NftError> {
     run_nft(&["-f", "-"], script).await.map(drop)
 }
 
-/// Like [`load`], for a thread in another namespace. Such a thread can outlive the caller's runtime, whose timers then
-/// panic, so this uses a runtime of its own.
+/// Like [`load`], for a thread in another namespace. This function creates its own runtime, because such a thread can
+/// outlive the caller's runtime, and a timer panics once its runtime has shut down.
 pub fn load_blocking(script: &str) -> Result<(), NftError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|source| NftError::Exec { program: "nft", source })?.block_on(load(script))

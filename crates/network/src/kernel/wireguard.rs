@@ -49,7 +49,7 @@ pub struct WireguardPeer {
     /// as long as it does.
     pub endpoint: Option<SocketAddr>,
     /// Desired state only: the peer's advertised address has changed, so a learned endpoint is obsolete too.
-    pub has_moved: bool,
+    pub has_new_address: bool,
     /// Observed state only: the peer recently completed a handshake, so its current endpoint works.
     pub has_session: bool,
     /// Whether to send persistent keepalives, which keep NAT mappings open for the peer's packets.
@@ -61,7 +61,7 @@ pub struct WireguardPeer {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct DeviceUpdate<'a> {
     key_and_port: Option<(&'a PrivateKey, u16)>,
-    removed: Vec<PublicKey>,
+    removed_peers: Vec<PublicKey>,
     peers: Vec<(PublicKey, PeerUpdate<'a>)>,
 }
 
@@ -76,7 +76,7 @@ struct PeerUpdate<'a> {
 impl WireguardPeer {
     fn diff<'a>(&self, desired: &'a WireguardPeer) -> PeerUpdate<'a> {
         let ip = self.endpoint.map(|endpoint| endpoint.ip());
-        let keeps_endpoint = self.has_session && !desired.has_moved;
+        let keeps_endpoint = self.has_session && !desired.has_new_address;
         PeerUpdate {
             endpoint: desired
                 .endpoint
@@ -105,7 +105,7 @@ impl WireguardDevice {
                 .as_ref()
                 .filter(|_| !same_key_and_port)
                 .map(|key| (key, desired.port)),
-            removed: removed.copied().collect(),
+            removed_peers: removed.copied().collect(),
             peers: peers.collect(),
         }
     }
@@ -211,7 +211,7 @@ mod tests {
         let update = update.diff(&desired);
         assert!(
             update.key_and_port.is_some()
-                && update.removed == [sample::key(1)]
+                && update.removed_peers == [sample::key(1)]
                 && update.peers.len() == 2
         );
         let mut moved = desired.clone();
@@ -222,7 +222,7 @@ mod tests {
             .allowed_ips
             .insert(([10, 9, 0, 0].into(), 28));
         let update = desired.diff(&moved);
-        assert!(update.key_and_port.is_none() && update.removed.is_empty());
+        assert!(update.key_and_port.is_none() && update.removed_peers.is_empty());
         assert_eq!(update.peers[0].0, sample::key(3));
     }
 
@@ -238,7 +238,7 @@ mod tests {
         peer.has_session = true;
         assert_eq!(observed.diff(&desired), DeviceUpdate::default());
         let mut moved = desired.clone();
-        moved.peers.get_mut(&key).unwrap().has_moved = true;
+        moved.peers.get_mut(&key).unwrap().has_new_address = true;
         assert_eq!(observed.diff(&moved).peers[0].1.endpoint, desired.peers[&key].endpoint);
         observed.peers.get_mut(&key).unwrap().has_session = false;
         assert_eq!(observed.diff(&desired).peers[0].1.endpoint, desired.peers[&key].endpoint);

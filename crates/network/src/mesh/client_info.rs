@@ -16,25 +16,29 @@ const TCP6: u8 = 0x21;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ClientInfo {
     pub address: SocketAddr,
-    pub source: ClientAddressMode,
+    pub address_mode: ClientAddressMode,
 }
 
 impl ClientInfo {
     /// An unspecified client: the container sees its node's address.
     pub const NODE: Self = ClientInfo {
         address: SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0)),
-        source: ClientAddressMode::Node,
+        address_mode: ClientAddressMode::Node,
     };
 
     /// Normalises the address, because dual-stack sockets report IPv4 clients as IPv4-mapped IPv6 addresses.
     pub fn new(address: SocketAddr, source: ClientAddressMode) -> Self {
-        ClientInfo { address: SocketAddr::new(address.ip().to_canonical(), address.port()), source }
+        ClientInfo {
+            address: SocketAddr::new(address.ip().to_canonical(), address.port()),
+            address_mode: source,
+        }
     }
 
     /// Returns the source address that the container should see, or `None` for the node's address.
     pub fn source_address(&self) -> Option<SocketAddrV4> {
-        match (self.source, self.address) {
-            // The container's replies could not reach a loopback address of the client.
+        match (self.address_mode, self.address) {
+            // The container's replies could not reach a loopback address of the client, so such an address is not
+            // passed on.
             (ClientAddressMode::Visitor, SocketAddr::V4(address))
                 if !address.ip().is_loopback() && !address.ip().is_unspecified() =>
             {
@@ -53,7 +57,7 @@ impl ClientInfo {
             }
             addresses => addresses,
         };
-        match self.source {
+        match self.address_mode {
             ClientAddressMode::Visitor | ClientAddressMode::Node => None,
             ClientAddressMode::ProxyV1 => {
                 let family = if from.is_ipv4() { "TCP4" } else { "TCP6" };

@@ -29,10 +29,10 @@ pub struct MeshConfig {
     /// The address on which the mesh listens for other workers.
     pub mesh_addr: SocketAddr,
     /// Opens connections to local containers.
-    pub containers: ContainerDialer,
+    pub container_dialer: ContainerDialer,
     /// The Unix socket on which this node's worker accepts volume data from other workers.
-    pub worker_socket: Option<PathBuf>,
-    /// Whether each connection to `worker_socket` starts with a line that holds the sending node's id.
+    pub volume_data_socket: Option<PathBuf>,
+    /// Whether each connection to `volume_data_socket` starts with a line that holds the sending node's id.
     pub sends_peer_id: bool,
     /// The socket on which ingress requests connections to tasks, while this node serves routes.
     pub ingress: Option<IngressSocket>,
@@ -91,8 +91,8 @@ impl MeshConfig {
             node_id: node_id.into(),
             publish_addr: IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             mesh_addr,
-            containers: ContainerDialer::default(),
-            worker_socket: None,
+            container_dialer: ContainerDialer::default(),
+            volume_data_socket: None,
             sends_peer_id: false,
             ingress: None,
             limits: MeshLimits::default(),
@@ -136,7 +136,7 @@ pub struct MeshStatus {
 pub struct PortStatus {
     pub published: ProtocolPort,
     pub service_name: String,
-    pub backends: usize,
+    pub backend_count: usize,
     /// The reason why the port is not open, including its address. The mesh keeps retrying.
     pub error: Option<String>,
 }

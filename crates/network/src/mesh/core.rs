@@ -31,7 +31,7 @@ pub(super) struct MeshCore {
     pub counters: MeshCounters,
     pub stop: CancellationToken,
     /// Cancelled when the mesh stops accepting connections. Established connections continue.
-    pub closing: CancellationToken,
+    pub stop_accepting: CancellationToken,
     /// Tracks all accept loops, and every connection from the moment that it is accepted.
     pub tracker: TaskTracker,
     /// Limits the number of UDP flows.
@@ -42,7 +42,7 @@ pub(super) struct MeshCore {
     /// Whether current and future sockets share their ports with another process (`SO_REUSEPORT`).
     shares_ports: AtomicBool,
     /// Listening sockets that the other process handed over and that no port has claimed yet.
-    inherited: Mutex<Vec<net::TcpListener>>,
+    inherited_listeners: Mutex<Vec<net::TcpListener>>,
     /// The version of the applied snapshot. Requests that need a newer version wait on this channel.
     pub version: watch::Sender<u64>,
     table: Mutex<BackendTable>,
@@ -62,12 +62,12 @@ impl MeshCore {
             udp_tunnels: UdpTunnels::default(),
             sockets: Mutex::default(),
             shares_ports: AtomicBool::new(inherited.is_some()),
-            inherited: Mutex::new(inherited.unwrap_or_default()),
+            inherited_listeners: Mutex::new(inherited.unwrap_or_default()),
             counters: MeshCounters::register(&config.metrics),
             config,
             tls,
             pools: ConnectionPools::default(),
-            closing: stop.child_token(),
+            stop_accepting: stop.child_token(),
             stop,
             tracker: TaskTracker::new(),
             version: watch::Sender::new(0),
@@ -84,7 +84,7 @@ impl MeshCore {
         self.shares_ports.store(shares_ports, Ordering::Relaxed);
         if !shares_ports {
             // Close the unclaimed sockets, or clients would wait forever in their accept queues.
-            lock(&self.inherited).clear();
+            lock(&self.inherited_listeners).clear();
         }
         let open: Vec<_> = lock(&self.sockets).iter().filter_map(Weak::upgrade).collect();
         open.iter()
@@ -93,7 +93,7 @@ impl MeshCore {
 
     /// Opens a TCP port. An inherited socket is preferred, so that no client is lost during the handover.
     pub fn listen(&self, addr: SocketAddr) -> io::Result<TcpListener> {
-        let mut inherited = lock(&self.inherited);
+        let mut inherited = lock(&self.inherited_listeners);
         match inherited.iter().position(|listener| socket::is_bound_to(listener, addr)) {
             Some(index) => TcpListener::from_std(inherited.swap_remove(index)),
             None => socket::listen(addr, self.config.limits.backlog, self.shares_ports()),
@@ -128,7 +128,7 @@ impl MeshCore {
     }
 
     /// Waits briefly until this worker has applied the snapshot version from which another worker chose a task.
-    pub async fn catch_up(&self, version: u64) {
+    pub async fn wait_for_snapshot(&self, version: u64) {
         let mut current = self.version.subscribe();
         let reached = current.wait_for(|current| *current >= version);
         let _ = timeout(self.config.limits.catch_up_timeout, reached).await;
@@ -165,7 +165,7 @@ impl MeshCore {
             guard: CountGuard {
                 core: self.clone(),
                 task_id: task_id.to_owned(),
-                remote: remote.map(str::to_owned),
+                remote_node: remote.map(str::to_owned),
                 stage: ConnectionStage::Dialing,
                 has_requests: AtomicBool::new(false),
             },
@@ -181,11 +181,11 @@ impl MeshCore {
         let guard = CountGuard {
             core: self.clone(),
             task_id: task_id.to_owned(),
-            remote: None,
+            remote_node: None,
             stage: ConnectionStage::HostPort,
             has_requests: AtomicBool::new(false),
         };
-        Some((ip, OpenConnection { abort, withdrawn: CancellationToken::new(), guard }))
+        Some((ip, OpenConnection { abort, endpoint_removed: CancellationToken::new(), guard }))
     }
 }
 
@@ -205,22 +205,22 @@ pub(super) struct DialAttempt {
 pub(super) struct OpenConnection {
     pub abort: CancellationToken,
     /// Cancelled when the task is removed from the endpoints.
-    withdrawn: CancellationToken,
+    endpoint_removed: CancellationToken,
     guard: CountGuard,
 }
 
 impl OpenConnection {
     /// Waits until the task is removed from the endpoints or the connection is aborted.
-    pub async fn wait_withdrawn(&self) {
+    pub async fn wait_removed_or_aborted(&self) {
         tokio::select! {
             () = self.abort.cancelled() => {}
-            () = self.withdrawn.cancelled() => {}
+            () = self.endpoint_removed.cancelled() => {}
         }
     }
 
     /// Records that the container closed the connection without replying to the client's last bytes.
     pub fn count_unanswered(&self) {
-        self.guard.core.table().count_unanswered(&self.guard.task_id);
+        self.guard.core.table().record_unanswered(&self.guard.task_id);
     }
 
     /// Records that the client has closed its sending side. If the client is ingress, no request is in flight any more,
@@ -234,7 +234,7 @@ impl OpenConnection {
 struct CountGuard {
     core: Arc<MeshCore>,
     task_id: String,
-    remote: Option<String>,
+    remote_node: Option<String>,
     stage: ConnectionStage,
     /// Whether the connection is also counted as an ingress connection with requests in flight.
     has_requests: AtomicBool,
@@ -259,9 +259,9 @@ enum ConnectionStage {
 
 impl DialAttempt {
     /// Turns the attempt into an established connection. Returns `None` if the task was removed while dialing.
-    pub fn promote(mut self) -> Option<OpenConnection> {
+    pub fn into_connection(mut self) -> Option<OpenConnection> {
         let guard = &mut self.guard;
-        let promoted = guard.core.table().promote(self.origin, &guard.task_id);
+        let promoted = guard.core.table().mark_established(self.origin, &guard.task_id);
         if promoted {
             guard.stage = ConnectionStage::Open;
             guard.has_requests =
@@ -269,7 +269,7 @@ impl DialAttempt {
         }
         guard.core.released.notify_waiters();
         let ConnectionTokens { stop_dialing: withdrawn, abort } = self.tokens;
-        promoted.then_some(OpenConnection { abort, withdrawn, guard: self.guard })
+        promoted.then_some(OpenConnection { abort, endpoint_removed: withdrawn, guard: self.guard })
     }
 }
 
@@ -277,9 +277,9 @@ impl Drop for CountGuard {
     fn drop(&mut self) {
         self.end_requests();
         let mut table = self.core.table();
-        let remote = self.remote.as_deref();
+        let remote = self.remote_node.as_deref();
         match self.stage {
-            ConnectionStage::Open => table.end_open(&self.task_id, remote),
+            ConnectionStage::Open => table.end_connection(&self.task_id, remote),
             ConnectionStage::Dialing => table.end_dial(&self.task_id, remote),
             ConnectionStage::HostPort => table.end_host_connection(&self.task_id),
         }

@@ -20,7 +20,7 @@ use super::endpoints::Backend;
 use super::pool::WorkerConnection;
 use super::ports::{PortProtocol, ProtocolPort};
 use super::preamble::{
-    FORMAT_ROUTED, FORMAT_UDP_TUNNEL, FORMAT_WITH_CLIENT, PREAMBLE_LEN, Preamble, ReplyStatus,
+    FORMAT_INGRESS, FORMAT_UDP_TUNNEL, FORMAT_WITH_CLIENT, PREAMBLE_LEN, Preamble, ReplyStatus,
     UDP_TUNNEL_REQUEST,
 };
 use super::table::{ConnectionOrigin, OutlierId};
@@ -47,13 +47,13 @@ pub(super) enum UdpUpstream {
 #[derive(Debug, thiserror::Error)]
 enum DialError {
     #[error("the worker does not respond")]
-    Node(#[source] io::Error),
+    WorkerUnresponsive(#[source] io::Error),
     #[error("the worker responded with {0:?}")]
     Refused(ReplyStatus),
     #[error("the container does not accept connections")]
     Container(#[source] io::Error),
     #[error("the container has no address here yet")]
-    NotStarted,
+    NoContainerAddress,
     #[error("the worker is of an older release, which does not carry datagrams")]
     UdpUnsupported,
 }
@@ -63,9 +63,9 @@ impl DialError {
     /// know its tasks yet. A refusal by the container itself is final.
     fn is_transient(&self) -> bool {
         match self {
-            DialError::Node(_)
+            DialError::WorkerUnresponsive(_)
             | DialError::Refused(ReplyStatus::Unavailable)
-            | DialError::NotStarted => true,
+            | DialError::NoContainerAddress => true,
             DialError::Container(error) => !is_refused(error),
             DialError::Refused(_) | DialError::UdpUnsupported => false,
         }
@@ -106,7 +106,8 @@ pub(super) async fn connect_any(
             }
             sleep_until(retry_at).await;
             delay = (delay * 2).min(limits.backoff);
-            // The pool's maintenance task detects when a worker recovers; clients do not probe it.
+            // Keep waiting while all workers of this port are marked as unresponsive. The pool's maintenance task
+            // detects when a worker recovers, so clients need not probe it.
             if core.table().should_retry(port, Instant::now()) {
                 break;
             }
@@ -124,7 +125,7 @@ async fn try_backends(
 ) -> DialOutcome {
     let (start, source) = {
         let mut table = core.table();
-        (table.advance_cursor(port, Instant::now()), table.source_mode(port))
+        (table.advance_cursor(port, Instant::now()), table.client_address_mode(port))
     };
     let client_info = ClientInfo::new(client, source);
     let mut tried = HashSet::new();
@@ -165,7 +166,7 @@ async fn try_backends(
         };
         match result {
             Ok(upstream) => {
-                if let Some(connection) = attempt.promote() {
+                if let Some(connection) = attempt.into_connection() {
                     let task = OutlierId::Task(backend.task_id.clone());
                     core.table().clear_outlier(&task);
                     return DialOutcome::Connected(upstream, connection);
@@ -183,7 +184,7 @@ async fn try_backends(
 
 /// Connects to the task that ingress selected. Fails immediately if the task's node is known to be unresponsive,
 /// because ingress can try other tasks.
-pub(super) async fn connect_routed(
+pub(super) async fn connect_for_ingress(
     core: &Arc<MeshCore>,
     task_id: &str,
     port: u16,
@@ -199,14 +200,16 @@ pub(super) async fn connect_routed(
         .ok_or(ReplyStatus::Unavailable)?;
     let dial = async {
         if remote.is_none() {
-            let to = core.table().local_addr(task_id, port).ok_or(DialError::NotStarted)?;
+            let to = core.table().local_addr(task_id, port).ok_or(DialError::NoContainerAddress)?;
             let connected = connect_container(core, to, &ClientInfo::NODE).await;
             return connected.map(TcpUpstream::Container).map_err(DialError::Container);
         }
         let result = match connect_remote(core, &backend, None).await {
             // A process that is being replaced closes newly accepted connections, but its successor is already
             // listening.
-            Err(DialError::Node(error)) if error.kind() != io::ErrorKind::TimedOut => {
+            Err(DialError::WorkerUnresponsive(error))
+                if error.kind() != io::ErrorKind::TimedOut =>
+            {
                 core.counters.retries.add(1);
                 connect_remote(core, &backend, None).await
             }
@@ -221,7 +224,7 @@ pub(super) async fn connect_routed(
         result = dial => result,
     };
     match result {
-        Ok(upstream) => Ok((upstream, attempt.promote().ok_or(ReplyStatus::Unavailable)?)),
+        Ok(upstream) => Ok((upstream, attempt.into_connection().ok_or(ReplyStatus::Unavailable)?)),
         Err(failure) => {
             record_dial_failure(core, &backend, &failure);
             Err(if failure.is_transient() {
@@ -241,7 +244,8 @@ pub(super) async fn connect_container(
 ) -> io::Result<TcpStream> {
     let dial = async {
         let mut stream = loop {
-            match core.config.containers.connect_from(client_info.source_address(), to).await {
+            match core.config.container_dialer.connect_from(client_info.source_address(), to).await
+            {
                 // This error is transient: the router's rules are still being loaded.
                 Err(error) if is_unroutable(&error) => sleep(NO_ROUTE_RETRY_DELAY).await,
                 connected => break connected?,
@@ -275,7 +279,7 @@ async fn connect_local(
     client_info: &ClientInfo,
 ) -> Result<UpstreamConnection, DialError> {
     let ip = core.table().local_ip(&backend.task_id);
-    let to = SocketAddr::from((ip.ok_or(DialError::NotStarted)?, backend.target_port));
+    let to = SocketAddr::from((ip.ok_or(DialError::NoContainerAddress)?, backend.target_port));
     let result = match protocol {
         PortProtocol::Tcp => connect_container(core, to, client_info)
             .await
@@ -300,7 +304,9 @@ async fn connect_remote(
         match request_connection(core, backend, pooled, client_info).await {
             // The pooled connection may have expired or belonged to the worker's previous process, so this error does
             // not mean that the worker is down.
-            Err(DialError::Node(error)) if error.kind() != io::ErrorKind::TimedOut => {
+            Err(DialError::WorkerUnresponsive(error))
+                if error.kind() != io::ErrorKind::TimedOut =>
+            {
                 tracing::debug!(node_id = backend.node_id, %error, "pooled connection was stale");
             }
             result => return result,
@@ -308,7 +314,8 @@ async fn connect_remote(
     }
     core.counters.pool_misses.add(1);
     let pooled = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
-    request_connection(core, backend, pooled.map_err(DialError::Node)?, client_info).await
+    request_connection(core, backend, pooled.map_err(DialError::WorkerUnresponsive)?, client_info)
+        .await
 }
 
 async fn request_connection(
@@ -319,14 +326,14 @@ async fn request_connection(
 ) -> Result<BoxStream, DialError> {
     let WorkerConnection { mut stream, max_format } = pooled;
     // An older worker accepts ingress connections only if the port is also published.
-    let is_routed = client_info.is_none() && max_format >= FORMAT_ROUTED;
+    let is_routed = client_info.is_none() && max_format >= FORMAT_INGRESS;
     let client_info = client_info.copied().filter(|_| max_format >= FORMAT_WITH_CLIENT);
     let bytes = encode_preamble(core, backend, client_info, is_routed)?;
-    let response = pool::exchange(core, &mut stream, &bytes).await;
-    match ReplyStatus::decode(response.map_err(DialError::Node)?) {
+    let response = pool::send_request(core, &mut stream, &bytes).await;
+    match ReplyStatus::decode(response.map_err(DialError::WorkerUnresponsive)?) {
         Some(ReplyStatus::Connected) => Ok(stream),
         Some(status) => Err(DialError::Refused(status)),
-        None => Err(DialError::Node(io::ErrorKind::InvalidData.into())),
+        None => Err(DialError::WorkerUnresponsive(io::ErrorKind::InvalidData.into())),
     }
 }
 
@@ -339,11 +346,11 @@ fn encode_preamble(
     let preamble = Preamble {
         task_id: backend.task_id.clone(),
         target_port: backend.target_port,
-        version: *core.version.borrow(),
+        snapshot_version: *core.version.borrow(),
         client_info,
-        is_routed,
+        is_from_ingress: is_routed,
     };
-    preamble.encode().ok_or(DialError::NotStarted)
+    preamble.encode().ok_or(DialError::NoContainerAddress)
 }
 
 /// Opens a flow on the UDP tunnel to the backend's worker, and creates the tunnel if necessary.
@@ -357,20 +364,21 @@ async fn open_tunnel_flow(
         Some(tunnel) => tunnel,
         None => {
             let pooled = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
-            let WorkerConnection { mut stream, max_format } = pooled.map_err(DialError::Node)?;
+            let WorkerConnection { mut stream, max_format } =
+                pooled.map_err(DialError::WorkerUnresponsive)?;
             if max_format < FORMAT_UDP_TUNNEL {
                 return Err(DialError::UdpUnsupported);
             }
-            pool::exchange(core, &mut stream, &UDP_TUNNEL_REQUEST)
+            pool::send_request(core, &mut stream, &UDP_TUNNEL_REQUEST)
                 .await
-                .map_err(DialError::Node)?;
+                .map_err(DialError::WorkerUnresponsive)?;
             let tunnel = UdpTunnel::spawn(core, stream);
             lock(&core.udp_tunnels).insert(backend.node_id.clone(), tunnel.clone());
             tunnel
         }
     };
     let preamble = encode_preamble(core, backend, Some(*client_info), false)?;
-    tunnel.open_flow(preamble).map_err(DialError::Node)
+    tunnel.open_flow(preamble).map_err(DialError::WorkerUnresponsive)
 }
 
 fn record_dial_failure(core: &MeshCore, backend: &Backend, failure: &DialError) {
@@ -381,7 +389,7 @@ fn record_dial_failure(core: &MeshCore, backend: &Backend, failure: &DialError) 
         "backend failed, trying another"
     );
     let outlier = match failure {
-        DialError::Node(_) => {
+        DialError::WorkerUnresponsive(_) => {
             core.pools.discard_idle(&backend.node_id);
             OutlierId::Node(backend.node_id.clone())
         }

@@ -15,8 +15,8 @@ use super::ports::{ClientAddressMode, PortProtocol, ProtocolPort};
 pub struct Endpoints {
     pub version: u64,
     pub ports: Vec<PublishedPort>,
-    /// Published ports that are not plain TCP. They are separate from `ports`, because an earlier release may read the
-    /// persisted snapshot and would open them as plain TCP.
+    /// Published ports that are not plain TCP, a kind that earlier releases do not know. They are separate from
+    /// `ports`, because an earlier release may read the persisted snapshot and would open them as plain TCP.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub newer_ports: Vec<PublishedPort>,
     /// Task ports that routes point to. No port is opened on the host for them.

@@ -43,7 +43,7 @@ pub(super) async fn serve(
     let Ok(client_addr) = client.peer_addr() else { return };
     let client_info = ClientInfo::new(client_addr, source);
     let Some((ip, connection)) = core.begin_host_connection(task_id) else {
-        core.counters.failed.add(1);
+        core.counters.connect_failures.add(1);
         return reset_on_close(&client);
     };
     let dialed = tokio::select! {
@@ -58,7 +58,7 @@ pub(super) async fn serve(
         }
         Err(error) => {
             tracing::debug!(task_id, target, %error, "the container does not accept connections");
-            core.counters.failed.add(1);
+            core.counters.connect_failures.add(1);
             reset_on_close(&client);
         }
     }

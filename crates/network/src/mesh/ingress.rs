@@ -34,9 +34,10 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Listens until the returned guard is dropped; established connections outlive the guard. The new socket replaces the
-/// previous process's socket, so call this only after the mesh has received its tasks.
+/// previous process's socket at once, so call this only after the mesh has received its tasks. Otherwise ingress would
+/// be refused connections to them.
 pub(super) fn start(core: &Arc<MeshCore>, socket: &IngressSocket) -> DropGuard {
-    let cancel = core.closing.child_token();
+    let cancel = core.stop_accepting.child_token();
     if cancel.is_cancelled() {
         return cancel.drop_guard();
     }
@@ -82,9 +83,10 @@ async fn accept_loop(core: &Arc<MeshCore>, listener: &UnixListener, uid: u32) {
 async fn serve(core: &Arc<MeshCore>, mut ingress: UnixStream) -> io::Result<()> {
     let mut bytes = [0; PREAMBLE_LEN];
     timeout(core.config.limits.reply_timeout, ingress.read_exact(&mut bytes)).await??;
-    let preamble = Preamble::decode(&bytes).filter(|preamble| preamble.is_routed);
+    let preamble = Preamble::decode(&bytes).filter(|preamble| preamble.is_from_ingress);
     let Preamble { task_id, target_port, .. } = preamble.ok_or(io::ErrorKind::InvalidData)?;
-    let (upstream, connection) = match dial::connect_routed(core, &task_id, target_port).await {
+    let (upstream, connection) = match dial::connect_for_ingress(core, &task_id, target_port).await
+    {
         Ok(connected) => connected,
         Err(status) => {
             core.counters.ingress_refused.add(1);

@@ -24,13 +24,13 @@ use crate::restart::restart_on_panic;
 pub(super) struct PortListener {
     cancel: CancellationToken,
     task: JoinHandle<()>,
-    error: Arc<Mutex<Option<String>>>,
+    bind_error: Arc<Mutex<Option<String>>>,
 }
 
 impl PortListener {
     /// Starts the listener. The first attempt to bind the port completes before this returns.
-    pub fn start(core: &Arc<MeshCore>, port: ProtocolPort, port_target: PortDestination) -> Self {
-        let cancel = core.closing.child_token();
+    pub fn start(core: &Arc<MeshCore>, port: ProtocolPort, destination: PortDestination) -> Self {
+        let cancel = core.stop_accepting.child_token();
         let error = Arc::new(Mutex::new(None));
         let first_attempt = if cancel.is_cancelled() { None } else { try_bind(core, port, &error) };
         let task = core.tracker.spawn({
@@ -41,11 +41,11 @@ impl PortListener {
                     () = cancel.cancelled() => return,
                     socket = bind_with_retry(&core, port, first_attempt, &error) => socket,
                 };
-                let serve = || serve_port(&core, port, &port_target, socket.clone(), &cancel);
+                let serve = || serve_port(&core, port, &destination, socket.clone(), &cancel);
                 restart_on_panic("published port", serve).await;
             }
         });
-        PortListener { cancel, task, error }
+        PortListener { cancel, task, bind_error: error }
     }
 
     /// Stops the listener and waits until the port is closed.
@@ -54,8 +54,8 @@ impl PortListener {
         let _ = self.task.await;
     }
 
-    pub fn error(&self) -> Option<String> {
-        lock(&self.error).clone()
+    pub fn bind_error(&self) -> Option<String> {
+        lock(&self.bind_error).clone()
     }
 }
 
@@ -120,7 +120,7 @@ async fn bind_with_retry(
 async fn serve_port(
     core: &Arc<MeshCore>,
     port: ProtocolPort,
-    port_target: &PortDestination,
+    destination: &PortDestination,
     socket: BoundSocket,
     cancel: &CancellationToken,
 ) {
@@ -130,17 +130,17 @@ async fn serve_port(
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
-                () = udp::receive_loop(core, port, port_target, udp) => return,
+                () = udp::receive_loop(core, port, destination, udp) => return,
             }
         }
     };
     let permits = Arc::new(Semaphore::new(core.config.limits.connections_per_port));
     accept_loop(&listener, &permits, cancel, |client, permit| {
         core.counters.accepted.add(1);
-        let (tracker, core, port_target) = (&core.tracker, core.clone(), port_target.clone());
+        let (tracker, core, destination) = (&core.tracker, core.clone(), destination.clone());
         tracker.spawn(async move {
-            match port_target {
-                PortDestination::Balanced => serve_client(&core, port, client).await,
+            match destination {
+                PortDestination::LoadBalanced => serve_client(&core, port, client).await,
                 PortDestination::Task { task_id, target, source } => {
                     host_port::serve(&core, &task_id, target, source, client).await;
                 }
@@ -199,7 +199,7 @@ async fn serve_client(core: &Arc<MeshCore>, port: ProtocolPort, client: TcpStrea
         _ = client.ready(Interest::ERROR) => None,
     };
     let Some((UpstreamConnection::Tcp(upstream), connection)) = connected else {
-        core.counters.failed.add(1);
+        core.counters.connect_failures.add(1);
         reset_on_close(&client);
         return;
     };

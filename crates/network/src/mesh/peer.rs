@@ -30,7 +30,7 @@ pub(super) async fn run(core: Arc<MeshCore>, listener: Arc<TcpListener>) {
 
 async fn accept(core: &Arc<MeshCore>, listener: &TcpListener) {
     let permits = Arc::new(Semaphore::new(core.config.limits.mesh_connections));
-    accept_loop(listener, &permits, &core.closing, |stream, permit| {
+    accept_loop(listener, &permits, &core.stop_accepting, |stream, permit| {
         let (tracker, core) = (&core.tracker, core.clone());
         tracker.spawn(async move {
             tokio::select! {
@@ -50,11 +50,11 @@ async fn serve(core: &Arc<MeshCore>, stream: TcpStream) -> io::Result<()> {
     configure_peer_socket(&stream, limits.peer_timeout)?;
     let handshake = timeout(limits.handshake_timeout, core.tls.accept(stream));
     let accepted = tokio::select! {
-        () = core.closing.cancelled() => return Ok(()),
+        () = core.stop_accepting.cancelled() => return Ok(()),
         accepted = handshake => accepted,
     };
-    let mut worker = match accepted.map_err(io::Error::from).and_then(|result| result) {
-        Ok(worker) => worker,
+    let mut peer_stream = match accepted.map_err(io::Error::from).and_then(|result| result) {
+        Ok(peer_stream) => peer_stream,
         Err(error) => {
             core.counters.rejected.add(1);
             return Err(error);
@@ -62,31 +62,31 @@ async fn serve(core: &Arc<MeshCore>, stream: TcpStream) -> io::Result<()> {
     };
     // On shutdown, drop a request that was not accepted yet; the other worker retries it elsewhere.
     let preamble = tokio::select! {
-        () = core.closing.cancelled() => return Ok(()),
-        preamble = read_request(core, &mut worker) => preamble?,
+        () = core.stop_accepting.cancelled() => return Ok(()),
+        preamble = read_request(core, &mut peer_stream) => preamble?,
     };
     let preamble = match preamble {
         Some(PeerRequest::Connect(preamble)) => preamble,
         Some(PeerRequest::UdpTunnel) => {
-            reply(&mut worker, ReplyStatus::Connected as u8).await?;
-            udp::serve_tunnel(core, worker).await;
+            reply(&mut peer_stream, ReplyStatus::Connected as u8).await?;
+            udp::serve_tunnel(core, peer_stream).await;
             return Ok(());
         }
-        Some(PeerRequest::VolumeData) => return volume_data::serve(core, worker).await,
+        Some(PeerRequest::VolumeData) => return volume_data::serve(core, peer_stream).await,
         None => return Ok(()),
     };
-    let (status, connected) = match connect(core, &preamble).await {
+    let (status, connected) = match connect_requested_task(core, &preamble).await {
         Ok(connected) => (ReplyStatus::Connected, Some(connected)),
         Err(status) => (status, None),
     };
-    reply(&mut worker, status as u8).await?;
+    reply(&mut peer_stream, status as u8).await?;
     let Some((container, connection)) = connected else {
-        core.counters.refused.add(1);
+        core.counters.peer_refused.add(1);
         tracing::debug!(task_id = preamble.task_id, ?status, "refused another worker's request");
-        return worker.shutdown().await;
+        return peer_stream.shutdown().await;
     };
-    core.counters.served.add(1);
-    relay::peer_to_container(core, worker, container, &connection).await;
+    core.counters.peer_served.add(1);
+    relay::peer_to_container(core, peer_stream, container, &connection).await;
     Ok(())
 }
 
@@ -98,21 +98,24 @@ enum PeerRequest {
 }
 
 /// Replies to pings until a request arrives. Returns `None` if the connection is closed or times out unused.
-async fn read_request(core: &MeshCore, worker: &mut BoxStream) -> io::Result<Option<PeerRequest>> {
+async fn read_request(
+    core: &MeshCore,
+    peer_stream: &mut BoxStream,
+) -> io::Result<Option<PeerRequest>> {
     let limits = &core.config.limits;
     let started = Instant::now();
     while started.elapsed() < limits.idle_timeout {
         let mut bytes = [0; PREAMBLE_LEN];
-        let Ok(first) = timeout(limits.idle_timeout, worker.read(&mut bytes)).await else {
+        let Ok(first) = timeout(limits.idle_timeout, peer_stream.read(&mut bytes)).await else {
             break;
         };
         let read = first?;
         if read == 0 {
             break;
         }
-        timeout(limits.reply_timeout, worker.read_exact(&mut bytes[read..])).await??;
+        timeout(limits.reply_timeout, peer_stream.read_exact(&mut bytes[read..])).await??;
         if bytes == PING {
-            reply(worker, MAX_FORMAT).await?;
+            reply(peer_stream, MAX_FORMAT).await?;
             continue;
         }
         if bytes == UDP_TUNNEL_REQUEST {
@@ -130,18 +133,18 @@ async fn read_request(core: &MeshCore, worker: &mut BoxStream) -> io::Result<Opt
     Ok(None)
 }
 
-pub(super) async fn reply(worker: &mut BoxStream, status: u8) -> io::Result<()> {
-    worker.write_u8(status).await?;
-    worker.flush().await
+pub(super) async fn reply(peer_stream: &mut BoxStream, status: u8) -> io::Result<()> {
+    peer_stream.write_u8(status).await?;
+    peer_stream.flush().await
 }
 
-async fn connect(
+async fn connect_requested_task(
     core: &Arc<MeshCore>,
     preamble: &Preamble,
 ) -> Result<(TcpStream, OpenConnection), ReplyStatus> {
     // The other worker may have a newer snapshot that contains a new task.
-    core.catch_up(preamble.version).await;
-    let origin = if preamble.is_routed {
+    core.wait_for_snapshot(preamble.snapshot_version).await;
+    let origin = if preamble.is_from_ingress {
         ConnectionOrigin::Ingress(preamble.target_port)
     } else {
         ConnectionOrigin::Peer(preamble.target_port.into())
@@ -165,6 +168,6 @@ async fn connect(
             ReplyStatus::Unavailable
         }
     })?;
-    let connection = attempt.promote().ok_or(ReplyStatus::Unavailable)?;
+    let connection = attempt.into_connection().ok_or(ReplyStatus::Unavailable)?;
     Ok((container, connection))
 }

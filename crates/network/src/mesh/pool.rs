@@ -32,7 +32,7 @@ struct NodePool {
     node_id: String,
     addr: SocketAddr,
     idle: Mutex<Vec<IdleConnection>>,
-    refill: Notify,
+    refill_wakeup: Notify,
     /// Cancelled when the node has no backends any more, or its address has changed.
     retired: CancellationToken,
 }
@@ -68,7 +68,7 @@ impl ConnectionPools {
                 node_id: id.clone(),
                 addr: backend.node_mesh_addr,
                 idle: Mutex::default(),
-                refill: Notify::new(),
+                refill_wakeup: Notify::new(),
                 retired: core.stop.child_token(),
             });
             pools.insert(id.clone(), pool.clone());
@@ -80,7 +80,7 @@ impl ConnectionPools {
     pub fn take(&self, node_id: &str) -> Option<WorkerConnection> {
         let pool = lock(&self.0).get(node_id).cloned()?;
         let taken = pool.pop();
-        pool.refill.notify_one();
+        pool.refill_wakeup.notify_one();
         taken
     }
 
@@ -88,7 +88,7 @@ impl ConnectionPools {
     pub fn discard_idle(&self, node_id: &str) {
         if let Some(pool) = lock(&self.0).get(node_id).cloned() {
             lock(&pool.idle).clear();
-            pool.refill.notify_one();
+            pool.refill_wakeup.notify_one();
         }
     }
 
@@ -123,7 +123,8 @@ impl NodePool {
 }
 
 impl IdleConnection {
-    /// The remote side only sends replies, so a readable idle connection has been closed.
+    /// Returns whether the connection is unexpired and still open. The remote side sends nothing unrequested, so an
+    /// idle connection that is readable has been closed.
     fn is_usable(&mut self, now: Instant) -> bool {
         now < self.expires && self.connection.stream.read_u8().now_or_never().is_none()
     }
@@ -139,12 +140,12 @@ pub(super) async fn connect(
     let mut stream =
         timeout(connect_timeout, core.tls.connect(addr, node_id, connect_timeout)).await??;
     // Ask for the supported formats now: the request type is not known yet, and the worker may run another release.
-    let max_format = exchange(core, &mut stream, &PING).await?;
+    let max_format = send_request(core, &mut stream, &PING).await?;
     Ok(WorkerConnection { stream, max_format })
 }
 
 /// Sends one request on an established connection and returns the status byte.
-pub(super) async fn exchange(
+pub(super) async fn send_request(
     core: &MeshCore,
     stream: &mut BoxStream,
     request: &[u8; PREAMBLE_LEN],
@@ -176,7 +177,7 @@ async fn maintain_pool(core: &MeshCore, pool: &NodePool) {
                 core.table().clear_outlier(&OutlierId::Node(pool.node_id.clone()));
                 (delay, outage) = (limits.backoff, NodeOutage::default());
                 tokio::select! {
-                    () = pool.refill.notified() => {}
+                    () = pool.refill_wakeup.notified() => {}
                     () = sleep(limits.ping_interval) => {}
                 }
             }
@@ -201,7 +202,7 @@ async fn ping_and_refill(core: &MeshCore, pool: &NodePool) -> io::Result<()> {
     if pool.prune_and_count() == limits.idle_per_node
         && let Some(mut entry) = pool.pop_oldest()
     {
-        match exchange(core, &mut entry.connection.stream, &PING).await {
+        match send_request(core, &mut entry.connection.stream, &PING).await {
             Ok(_) => lock(&pool.idle).push(entry),
             Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
             // The remote side closed the connection. The reconnect below shows whether the node is down.
@@ -245,7 +246,7 @@ impl NodeOutage {
 async fn monitor_draining_node(core: &MeshCore, pool: &NodePool) {
     let mut outage = NodeOutage::default();
     let mut failures = 0;
-    while core.table().is_node_used(&pool.node_id) && !core.pools.contains(&pool.node_id) {
+    while core.table().has_node_connections(&pool.node_id) && !core.pools.contains(&pool.node_id) {
         match connect(core, &pool.node_id, pool.addr).await {
             Ok(_) => (failures, outage) = (0, NodeOutage::default()),
             Err(_) => {

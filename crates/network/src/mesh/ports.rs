@@ -54,7 +54,7 @@ impl fmt::Display for ProtocolPort {
 #[derive(Debug, Clone)]
 pub(super) enum PortDestination {
     /// The backends of a published port, in round-robin order.
-    Balanced,
+    LoadBalanced,
     /// The container port `target` of one local task.
     Task { task_id: String, target: u16, source: ClientAddressMode },
 }

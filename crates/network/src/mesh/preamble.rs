@@ -29,7 +29,7 @@ pub(super) const FORMAT_UDP_TUNNEL: u8 = 3;
 /// The format that opens a connection for volume data.
 pub(super) const FORMAT_VOLUME_DATA: u8 = 4;
 /// The format for connections from ingress.
-pub(super) const FORMAT_ROUTED: u8 = 5;
+pub(super) const FORMAT_INGRESS: u8 = 5;
 
 const MAGIC: &[u8; 4] = b"CMSH";
 const ID_OFFSET: usize = 16;
@@ -61,12 +61,12 @@ pub(super) struct Preamble {
     pub task_id: String,
     pub target_port: u16,
     /// The version of the snapshot from which the sender chose the task.
-    pub version: u64,
+    pub snapshot_version: u64,
     /// The client's address, which is omitted for workers that do not support it.
     pub client_info: Option<ClientInfo>,
     /// Whether the request is from ingress. It then names no client, because one connection carries the requests of
     /// many clients.
-    pub is_routed: bool,
+    pub is_from_ingress: bool,
 }
 
 /// The status byte that a worker sends in reply to a preamble.
@@ -85,15 +85,15 @@ impl Preamble {
         let id = self.task_id.as_bytes();
         let mut bytes = match self.client_info {
             Some(_) => empty_request(FORMAT_WITH_CLIENT),
-            None if self.is_routed => empty_request(FORMAT_ROUTED),
+            None if self.is_from_ingress => empty_request(FORMAT_INGRESS),
             None => PING,
         };
         bytes[5] = u8::try_from(id.len()).ok().filter(|len| *len > 0)?;
         bytes[6..8].copy_from_slice(&self.target_port.to_be_bytes());
-        bytes[8..16].copy_from_slice(&self.version.to_be_bytes());
+        bytes[8..16].copy_from_slice(&self.snapshot_version.to_be_bytes());
         let end = if self.client_info.is_some() { CLIENT_OFFSET } else { PREAMBLE_LEN };
         bytes[ID_OFFSET..end].get_mut(..id.len())?.copy_from_slice(id);
-        if let Some(ClientInfo { address, source }) = self.client_info {
+        if let Some(ClientInfo { address, address_mode: source }) = self.client_info {
             let index = SOURCE_MODES.iter().position(|mode| *mode == source).unwrap_or_default();
             let ip = match address.ip() {
                 IpAddr::V4(ip) => ip.to_ipv6_mapped(),
@@ -109,7 +109,7 @@ impl Preamble {
     /// Decodes a preamble. Returns `None` for bytes that `encode` cannot produce.
     pub fn decode(bytes: &[u8; PREAMBLE_LEN]) -> Option<Self> {
         let end = match bytes[4] {
-            1 | FORMAT_ROUTED => PREAMBLE_LEN,
+            1 | FORMAT_INGRESS => PREAMBLE_LEN,
             FORMAT_WITH_CLIENT => CLIENT_OFFSET,
             _ => return None,
         };
@@ -128,9 +128,9 @@ impl Preamble {
         Some(Preamble {
             task_id: std::str::from_utf8(id).ok()?.to_owned(),
             target_port: u16::from_be_bytes(bytes[6..8].try_into().ok()?),
-            version: u64::from_be_bytes(bytes[8..16].try_into().ok()?),
+            snapshot_version: u64::from_be_bytes(bytes[8..16].try_into().ok()?),
             client_info,
-            is_routed: bytes[4] == FORMAT_ROUTED,
+            is_from_ingress: bytes[4] == FORMAT_INGRESS,
         })
     }
 }
@@ -158,9 +158,9 @@ mod tests {
         Preamble {
             task_id: task_id.to_owned(),
             target_port: 8080,
-            version: 1 << 40,
+            snapshot_version: 1 << 40,
             client_info: None,
-            is_routed: false,
+            is_from_ingress: false,
         }
     }
 
@@ -170,7 +170,7 @@ mod tests {
             let bytes = preamble(id).encode().unwrap();
             assert_eq!(Preamble::decode(&bytes), Some(preamble(id)));
         }
-        let routed = Preamble { is_routed: true, target_port: 0, ..preamble("a") };
+        let routed = Preamble { is_from_ingress: true, target_port: 0, ..preamble("a") };
         assert_eq!(Preamble::decode(&routed.encode().unwrap()), Some(routed));
         assert_eq!(preamble(&"x".repeat(65)).encode(), None);
         assert_eq!(preamble(&"x".repeat(300)).encode(), None);

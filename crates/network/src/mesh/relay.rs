@@ -73,7 +73,7 @@ pub(super) async fn peer_to_container(
 }
 
 /// Relays between another worker and this node's worker.
-pub(super) async fn peer_to_worker(
+pub(super) async fn peer_to_local_worker(
     core: &Arc<MeshCore>,
     mut remote: BoxStream,
     mut local: UnixStream,
@@ -165,7 +165,8 @@ impl RelayStream for BoxStream {
 struct ContainerStream<'a> {
     stream: TcpStream,
     connection: &'a OpenConnection,
-    /// Whether the last data went to the container and the client has not closed its sending side.
+    /// Whether the most recent data went from the client to the container, and the client has not closed its sending
+    /// side.
     awaits_reply: bool,
 }
 

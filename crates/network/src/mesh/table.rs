@@ -3,7 +3,7 @@
 //! The table is plain data behind one lock (see [`MeshCore`](super::core::MeshCore)). It does no I/O and takes the time
 //! as an argument. Checking a backend and counting the attempt happen in one critical section, so after
 //! [`BackendTable::replace`] every attempt to reach a removed task is either counted or rejected by
-//! [`BackendTable::promote`].
+//! [`BackendTable::mark_established`].
 
 mod local;
 mod outlier_detection;
@@ -26,14 +26,14 @@ pub(super) struct BackendTable {
     pub version: u64,
     ports: HashMap<ProtocolPort, PortBackends>,
     /// Published target ports per task.
-    targets: HashMap<String, Vec<ProtocolPort>>,
+    target_ports: HashMap<String, Vec<ProtocolPort>>,
     /// The backends that ingress may reach, by task id, with one entry for each port.
-    routed: HashMap<String, Vec<Arc<Backend>>>,
+    ingress_backends: HashMap<String, Vec<Arc<Backend>>>,
     serves_routes: bool,
-    local: HashMap<String, LocalTask>,
+    local_tasks: HashMap<String, LocalTask>,
     /// The remote nodes to which this worker has connections.
-    nodes: HashMap<String, NodeConnections>,
-    usage: HashMap<String, TaskConnections>,
+    node_connections: HashMap<String, NodeConnections>,
+    task_connections: HashMap<String, TaskConnections>,
     outliers: HashMap<OutlierId, OutlierState>,
     backoff: Duration,
     stop: CancellationToken,
@@ -102,12 +102,12 @@ impl BackendTable {
         BackendTable {
             version: 0,
             ports: HashMap::new(),
-            targets: HashMap::new(),
-            routed: HashMap::new(),
+            target_ports: HashMap::new(),
+            ingress_backends: HashMap::new(),
             serves_routes: false,
-            local: HashMap::new(),
-            nodes: HashMap::new(),
-            usage: HashMap::new(),
+            local_tasks: HashMap::new(),
+            node_connections: HashMap::new(),
+            task_connections: HashMap::new(),
             outliers: HashMap::new(),
             backoff,
             stop,
@@ -135,21 +135,24 @@ impl BackendTable {
             }
         }
         self.version = snapshot.version;
-        self.targets = snapshot.target_ports();
+        self.target_ports = snapshot.target_ports();
         self.serves_routes = snapshot.serves_routes;
-        self.routed.clear();
+        self.ingress_backends.clear();
         for backend in snapshot.routed.iter().flat_map(|port| &port.backends) {
-            self.routed.entry(backend.task_id.clone()).or_default().push(Arc::new(backend.clone()));
+            self.ingress_backends
+                .entry(backend.task_id.clone())
+                .or_default()
+                .push(Arc::new(backend.clone()));
             // The task counts as listed even if it has no published port.
-            self.targets.entry(backend.task_id.clone()).or_default();
+            self.target_ports.entry(backend.task_id.clone()).or_default();
         }
-        let nodes = self.nodes();
+        let nodes = self.backend_per_node();
         self.outliers.retain(|outlier, _| match outlier {
             OutlierId::Node(id) => nodes.contains_key(id),
-            OutlierId::Task(id) => self.targets.contains_key(id),
+            OutlierId::Task(id) => self.target_ports.contains_key(id),
         });
-        for (task, usage) in &self.usage {
-            if !self.targets.contains_key(task) {
+        for (task, usage) in &self.task_connections {
+            if !self.target_ports.contains_key(task) {
                 usage.stop_dialing.cancel();
             }
         }
@@ -161,7 +164,7 @@ impl BackendTable {
     }
 
     /// Returns the mode in which client addresses of this port are passed to containers.
-    pub fn source_mode(&self, port: ProtocolPort) -> ClientAddressMode {
+    pub fn client_address_mode(&self, port: ProtocolPort) -> ClientAddressMode {
         self.ports.get(&port).map(|entry| entry.source).unwrap_or_default()
     }
 
@@ -171,15 +174,15 @@ impl BackendTable {
     }
 
     /// Returns one backend per node, which provides the node's mesh address.
-    pub fn nodes(&self) -> HashMap<String, Arc<Backend>> {
+    pub fn backend_per_node(&self) -> HashMap<String, Arc<Backend>> {
         let published = self.ports.values().flat_map(|entry| &entry.backends);
-        let routed = self.routed.values().flatten().filter(|_| self.serves_routes);
+        let routed = self.ingress_backends.values().flatten().filter(|_| self.serves_routes);
         published.chain(routed).map(|backend| (backend.node_id.clone(), backend.clone())).collect()
     }
 
     /// Returns the task's backend if a route points to the given port.
     pub fn routed_backend(&self, task_id: &str, port: u16) -> Option<&Arc<Backend>> {
-        self.routed.get(task_id)?.iter().find(|backend| backend.target_port == port)
+        self.ingress_backends.get(task_id)?.iter().find(|backend| backend.target_port == port)
     }
 
     /// Returns the next backend in round-robin order from `start`, skipping `tried`. Outliers come last, because trying
@@ -223,14 +226,14 @@ impl BackendTable {
 
     /// Aborts the connections to a lost node.
     pub fn abort_node_connections(&mut self, node_id: &str) {
-        if let Some(node) = self.nodes.get_mut(node_id) {
+        if let Some(node) = self.node_connections.get_mut(node_id) {
             // Later connections get a new token and are unaffected.
             std::mem::replace(&mut node.abort, self.stop.child_token()).cancel();
         }
     }
 
-    pub fn is_node_used(&self, node_id: &str) -> bool {
-        self.nodes.contains_key(node_id)
+    pub fn has_node_connections(&self, node_id: &str) -> bool {
+        self.node_connections.contains_key(node_id)
     }
 
     /// Counts a connection attempt to `task_id`. Returns `None` if the attempt is not allowed.
@@ -246,17 +249,18 @@ impl BackendTable {
         let stop = &self.stop;
         let abort = match remote {
             Some(id) => {
-                let node = self.nodes.entry(id.to_owned()).or_insert_with(|| NodeConnections {
-                    connections: 0,
-                    abort: stop.child_token(),
+                let node = self.node_connections.entry(id.to_owned()).or_insert_with(|| {
+                    NodeConnections { connections: 0, abort: stop.child_token() }
                 });
                 node.connections += 1;
                 node.abort.clone()
             }
-            None => self.local.get(task_id)?.removed.clone(),
+            None => self.local_tasks.get(task_id)?.abort.clone(),
         };
-        let usage =
-            self.usage.entry(task_id.to_owned()).or_insert_with(|| TaskConnections::new(stop));
+        let usage = self
+            .task_connections
+            .entry(task_id.to_owned())
+            .or_insert_with(|| TaskConnections::new(stop));
         if usage.stop_dialing.is_cancelled() {
             // The task was removed and added again while its old connections were draining.
             usage.stop_dialing = stop.child_token();
@@ -268,9 +272,9 @@ impl BackendTable {
 
     /// Turns an attempt into an open connection. Returns false if the task was removed in the meantime; the caller must
     /// then still end the attempt.
-    pub fn promote(&mut self, origin: ConnectionOrigin, task_id: &str) -> bool {
+    pub fn mark_established(&mut self, origin: ConnectionOrigin, task_id: &str) -> bool {
         let listed = self.is_listed(origin, task_id);
-        if let Some(usage) = self.usage.get_mut(task_id).filter(|_| listed) {
+        if let Some(usage) = self.task_connections.get_mut(task_id).filter(|_| listed) {
             usage.dialing -= 1;
             usage.open += 1;
             usage.requests += usize::from(matches!(origin, ConnectionOrigin::Ingress(_)));
@@ -282,7 +286,7 @@ impl BackendTable {
         self.release(task_id, remote, |usage| usage.dialing -= 1);
     }
 
-    pub fn end_open(&mut self, task_id: &str, remote: Option<&str>) {
+    pub fn end_connection(&mut self, task_id: &str, remote: Option<&str>) {
         self.release(task_id, remote, |usage| usage.open -= 1);
     }
 
@@ -292,7 +296,7 @@ impl BackendTable {
     }
 
     pub fn has_requests(&self, task_id: &str) -> bool {
-        self.usage.get(task_id).is_some_and(|usage| usage.requests > 0)
+        self.task_connections.get(task_id).is_some_and(|usage| usage.requests > 0)
     }
 
     fn release(
@@ -301,16 +305,18 @@ impl BackendTable {
         remote: Option<&str>,
         change: impl FnOnce(&mut TaskConnections),
     ) {
-        if let Some(usage) = self.usage.get_mut(task_id) {
+        if let Some(usage) = self.task_connections.get_mut(task_id) {
             change(usage);
             if usage.dialing == 0 && usage.open == 0 && usage.host_port == 0 {
-                self.usage.remove(task_id);
+                self.task_connections.remove(task_id);
             }
         }
-        if let Some((id, node)) = remote.and_then(|id| Some((id, self.nodes.get_mut(id)?))) {
+        if let Some((id, node)) =
+            remote.and_then(|id| Some((id, self.node_connections.get_mut(id)?)))
+        {
             node.connections -= 1;
             if node.connections == 0 {
-                self.nodes.remove(id);
+                self.node_connections.remove(id);
             }
         }
     }
@@ -320,10 +326,12 @@ impl BackendTable {
         &mut self,
         task_id: &str,
     ) -> Option<(Ipv4Addr, CancellationToken)> {
-        let LocalTask { ip, removed, .. } = self.local.get(task_id)?.clone();
+        let LocalTask { ip, abort: removed, .. } = self.local_tasks.get(task_id)?.clone();
         let stop = &self.stop;
-        let usage =
-            self.usage.entry(task_id.to_owned()).or_insert_with(|| TaskConnections::new(stop));
+        let usage = self
+            .task_connections
+            .entry(task_id.to_owned())
+            .or_insert_with(|| TaskConnections::new(stop));
         usage.host_port += 1;
         Some((ip, removed))
     }
@@ -333,22 +341,22 @@ impl BackendTable {
     }
 
     pub fn open_connections(&self, task_id: &str) -> usize {
-        self.usage.get(task_id).map_or(0, |usage| usage.open + usage.host_port)
+        self.task_connections.get(task_id).map_or(0, |usage| usage.open + usage.host_port)
     }
 
     /// Returns the number of open connections of all tasks.
     pub fn total_open_connections(&self) -> usize {
-        self.usage.values().map(|usage| usage.open + usage.host_port).sum()
+        self.task_connections.values().map(|usage| usage.open + usage.host_port).sum()
     }
 
     pub fn is_idle(&self, task_id: &str) -> bool {
-        !self.usage.contains_key(task_id)
+        !self.task_connections.contains_key(task_id)
     }
 
     /// Returns whether a connection attempt to a removed task is still pending.
     pub fn has_stale_dials(&self) -> bool {
-        let mut usage = self.usage.iter();
-        usage.any(|(task, usage)| usage.dialing > 0 && !self.targets.contains_key(task))
+        let mut usage = self.task_connections.iter();
+        usage.any(|(task, usage)| usage.dialing > 0 && !self.target_ports.contains_key(task))
     }
 
     fn is_listed(&self, origin: ConnectionOrigin, task_id: &str) -> bool {
@@ -358,7 +366,7 @@ impl BackendTable {
                 .get(&port)
                 .is_some_and(|entry| entry.backends.iter().any(|b| b.task_id == task_id)),
             ConnectionOrigin::Peer(target) => {
-                self.targets.get(task_id).is_some_and(|ports| ports.contains(&target))
+                self.target_ports.get(task_id).is_some_and(|ports| ports.contains(&target))
             }
             ConnectionOrigin::Ingress(port) => self.routed_backend(task_id, port).is_some(),
         }

@@ -36,8 +36,13 @@ impl TaskStream {
     /// Connects to a task and returns once the task has accepted. Port 0 means the task's default port.
     pub async fn connect(socket: &Path, task_id: &str, port: u16) -> io::Result<Self> {
         let task_id = task_id.to_owned();
-        let preamble =
-            Preamble { task_id, target_port: port, version: 0, client_info: None, is_routed: true };
+        let preamble = Preamble {
+            task_id,
+            target_port: port,
+            snapshot_version: 0,
+            client_info: None,
+            is_from_ingress: true,
+        };
         let request = preamble.encode().ok_or(io::ErrorKind::InvalidInput)?;
         let deadline = Instant::now() + RECONNECT_TIMEOUT;
         let (control, status, data) = loop {
@@ -59,6 +64,7 @@ impl TaskStream {
         }
     }
 
+    /// Returns whether the mesh has closed the control connection, which signals an abort.
     fn is_aborted(&self) -> bool {
         !(&self.control)
             .read(&mut [0])

@@ -80,7 +80,7 @@ impl MeshTls for IdentityTls {
         timeout: Duration,
     ) -> HandshakeFuture<'a> {
         Box::pin(async move {
-            let client = TlsClient::mesh(&self.identity, node_id);
+            let client = TlsClient::for_mesh_peer(&self.identity, node_id);
             let dialed = client.dial(&addr.to_string(), timeout).await;
             let stream = dialed.map_err(io::Error::other)?;
             Ok(Box::new(stream) as BoxStream)

@@ -40,11 +40,11 @@ const RECEIVE_RETRY_DELAY: Duration = Duration::from_millis(20);
 pub(super) async fn receive_loop(
     core: &Arc<MeshCore>,
     port: ProtocolPort,
-    port_target: &PortDestination,
+    destination: &PortDestination,
     listener: Arc<UdpListener>,
 ) {
     // Closing the port ends its flows.
-    let closed = core.closing.child_token();
+    let closed = core.stop_accepting.child_token();
     let _closed = closed.clone().drop_guard();
     let mut flows: HashMap<FlowAddresses, mpsc::Sender<Vec<u8>>> = HashMap::new();
     let (mut len_after_sweep, mut warned_at) = (0, None);
@@ -67,7 +67,7 @@ pub(super) async fn receive_loop(
             }
         }
         let Ok(permit) = core.flow_permits.clone().try_acquire_owned() else {
-            core.counters.failed.add(1);
+            core.counters.connect_failures.add(1);
             if warned_at.is_none_or(|at: Instant| at.elapsed() > WARNING_INTERVAL) {
                 tracing::warn!(
                     port = port.number,
@@ -85,13 +85,13 @@ pub(super) async fn receive_loop(
         let (sender, queue) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
         let _ = sender.try_send(datagram);
         flows.insert(addresses, sender);
-        let (core, port_target, listener) = (core.clone(), port_target.clone(), listener.clone());
+        let (core, destination, listener) = (core.clone(), destination.clone(), listener.clone());
         let closed = closed.clone();
         core.tracker.clone().spawn(async move {
             let _permit = permit;
             tokio::select! {
                 () = closed.cancelled() => {}
-                () = serve_client(&core, port, &port_target, ReplyPath::Client(listener, addresses), queue) => {}
+                () = serve_client(&core, port, &destination, ReplyPath::Client(listener, addresses), queue) => {}
             }
         });
     }
@@ -101,13 +101,13 @@ pub(super) async fn receive_loop(
 async fn serve_client(
     core: &Arc<MeshCore>,
     port: ProtocolPort,
-    port_target: &PortDestination,
+    destination: &PortDestination,
     reply_path: ReplyPath,
     queue: mpsc::Receiver<Vec<u8>>,
 ) {
     let ReplyPath::Client(_, FlowAddresses { client, .. }) = &reply_path else { return };
-    let connected = match port_target {
-        PortDestination::Balanced => match dial::connect_any(core, port, *client).await {
+    let connected = match destination {
+        PortDestination::LoadBalanced => match dial::connect_any(core, port, *client).await {
             Some((UpstreamConnection::Udp(upstream), connection)) => Some((upstream, connection)),
             _ => None,
         },
@@ -123,7 +123,7 @@ async fn serve_client(
         }
     };
     let Some((upstream, connection)) = connected else {
-        core.counters.failed.add(1);
+        core.counters.connect_failures.add(1);
         return;
     };
     core.counters.connected.add(1);
@@ -136,13 +136,13 @@ pub(super) async fn connect_container(
     to: SocketAddr,
     client_info: &ClientInfo,
 ) -> io::Result<UdpSocket> {
-    core.config.containers.connect_udp(client_info.source_address(), to).await
+    core.config.container_dialer.connect_udp(client_info.source_address(), to).await
 }
 
 /// The destination of a flow's replies.
 enum ReplyPath {
     Client(Arc<UdpListener>, FlowAddresses),
-    /// The tunnel to the worker that the client reached, and the flow id.
+    /// Replies go through the tunnel to the worker that the client reached, with this flow id.
     Worker(mpsc::Sender<TunnelFrame>, u32),
 }
 
@@ -191,7 +191,7 @@ async fn relay_flow(
                 }
                 Err(error) => Err(error),
             },
-            () = connection.wait_withdrawn() => return,
+            () = connection.wait_removed_or_aborted() => return,
             () = sleep_until(deadline) => return,
         };
         if let Err(error) = result {
@@ -272,7 +272,7 @@ pub(super) async fn serve_tunnel(core: &Arc<MeshCore>, stream: BoxStream) {
                     let _permit = permit;
                     tokio::select! {
                         () = closed.cancelled() => return,
-                        () = core.closing.cancelled() => {}
+                        () = core.stop_accepting.cancelled() => {}
                         () = serve_tunnel_flow(&core, preamble, &outgoing, flow, queue) => {}
                     }
                     let _ = outgoing.try_send(TunnelFrame::End(flow));
@@ -291,15 +291,15 @@ async fn serve_tunnel_flow(
 ) {
     let Some(client_info) = preamble.client_info else { return };
     let target = ProtocolPort { number: preamble.target_port, protocol: PortProtocol::Udp };
-    core.catch_up(preamble.version).await;
+    core.wait_for_snapshot(preamble.snapshot_version).await;
     let Some(ip) = core.table().local_ip(&preamble.task_id) else { return };
     let Some(attempt) = core.begin_dial(ConnectionOrigin::Peer(target), &preamble.task_id, None)
     else {
         return;
     };
     let socket = connect_container(core, (ip, target.number).into(), &client_info).await;
-    let (Ok(socket), Some(connection)) = (socket, attempt.promote()) else { return };
-    core.counters.served.add(1);
+    let (Ok(socket), Some(connection)) = (socket, attempt.into_connection()) else { return };
+    core.counters.peer_served.add(1);
     let reply_path = ReplyPath::Worker(outgoing.clone(), flow);
     relay_flow(core, queue, UdpUpstream::Container(socket), &reply_path, &connection).await;
 }

@@ -124,7 +124,7 @@ async fn flush(writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
 /// The client side of a tunnel, which opens the flows.
 pub(super) struct UdpTunnel {
     outgoing: mpsc::Sender<TunnelFrame>,
-    replies: Mutex<HashMap<u32, mpsc::Sender<Vec<u8>>>>,
+    reply_senders: Mutex<HashMap<u32, mpsc::Sender<Vec<u8>>>>,
     next_flow_id: AtomicU32,
     closed: CancellationToken,
 }
@@ -134,7 +134,7 @@ impl UdpTunnel {
         let FrameQueues { outgoing, mut incoming } = FrameQueues::spawn(core, stream);
         let tunnel = Arc::new(UdpTunnel {
             outgoing,
-            replies: Mutex::default(),
+            reply_senders: Mutex::default(),
             next_flow_id: AtomicU32::new(0),
             closed: core.stop.child_token(),
         });
@@ -149,17 +149,17 @@ impl UdpTunnel {
                 let Some(tunnel) = weak_tunnel.upgrade() else { return };
                 match frame {
                     TunnelFrame::Data(flow, datagram) => {
-                        if let Some(client) = lock(&tunnel.replies).get(&flow) {
+                        if let Some(client) = lock(&tunnel.reply_senders).get(&flow) {
                             let _ = client.try_send(datagram);
                         }
                     }
-                    TunnelFrame::End(flow) => drop(lock(&tunnel.replies).remove(&flow)),
+                    TunnelFrame::End(flow) => drop(lock(&tunnel.reply_senders).remove(&flow)),
                     TunnelFrame::Begin(..) => break,
                 }
             }
             if let Some(tunnel) = weak_tunnel.upgrade() {
                 tunnel.closed.cancel();
-                lock(&tunnel.replies).clear();
+                lock(&tunnel.reply_senders).clear();
             }
         });
         tunnel
@@ -173,7 +173,7 @@ impl UdpTunnel {
     pub fn open_flow(self: &Arc<Self>, preamble: [u8; PREAMBLE_LEN]) -> io::Result<TunnelFlow> {
         let id = self.next_flow_id.fetch_add(1, Ordering::Relaxed);
         let (sender, replies) = mpsc::channel(MAX_QUEUED_REPLIES);
-        lock(&self.replies).insert(id, sender);
+        lock(&self.reply_senders).insert(id, sender);
         let flow = TunnelFlow { tunnel: self.clone(), id, replies };
         let sent = self.outgoing.try_send(TunnelFrame::Begin(id, Box::new(preamble)));
         sent.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
@@ -201,7 +201,7 @@ impl TunnelFlow {
 
 impl Drop for TunnelFlow {
     fn drop(&mut self) {
-        if lock(&self.tunnel.replies).remove(&self.id).is_some() {
+        if lock(&self.tunnel.reply_senders).remove(&self.id).is_some() {
             let _ = self.tunnel.outgoing.try_send(TunnelFrame::End(self.id));
         }
     }

@@ -19,7 +19,7 @@ use super::tls::{BoxStream, MeshTls};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn serve(core: &Arc<MeshCore>, mut peer: BoxStream) -> io::Result<()> {
-    let socket = core.config.worker_socket.as_ref();
+    let socket = core.config.volume_data_socket.as_ref();
     let worker = match socket {
         Some(socket) => UnixStream::connect(socket).await,
         None => Err(io::ErrorKind::NotFound.into()),
@@ -34,11 +34,11 @@ pub(super) async fn serve(core: &Arc<MeshCore>, mut peer: BoxStream) -> io::Resu
         worker.write_all(format!("{node_id}\n").as_bytes()).await?;
     }
     reply(&mut peer, ReplyStatus::Connected as u8).await?;
-    relay::peer_to_worker(core, peer, worker).await
+    relay::peer_to_local_worker(core, peer, worker).await
 }
 
 /// Connects to another node's worker through its mesh port.
-pub async fn connect_worker(
+pub async fn connect_for_volume_data(
     tls: &dyn MeshTls,
     node_id: &str,
     addr: SocketAddr,

@@ -45,8 +45,8 @@ impl ElementBatch {
         self.0.is_empty()
     }
 
-    /// Encodes the batch for netlink. Returns `None` if it contains a range: ranges have many encodings, and rarely
-    /// change.
+    /// Encodes the batch for netlink. Returns `None` if it contains a range, so that the caller uses `nft` instead:
+    /// ranges have many netlink encodings, and change too rarely for the speed to matter.
     pub fn to_transaction(&self) -> Option<NftTransaction> {
         let mut transaction = NftTransaction::new(NFT_TABLE);
         for change in &self.0 {
@@ -78,16 +78,17 @@ impl SetElement {
             f.write_str(if index == 0 { "" } else { " . " })?;
             match field {
                 KeyField::Device(name) => write!(f, "\"{name}\"")?,
-                KeyField::Address(address) => write!(f, "{}", family.ip(*address))?,
+                KeyField::Address(address) => write!(f, "{}", family.to_kernel_ip(*address))?,
                 KeyField::Range(subnet) => {
-                    let (base, length) = family.prefix((subnet.network(), subnet.prefix_len()));
+                    let (base, length) =
+                        family.to_kernel_cidr((subnet.network(), subnet.prefix_len()));
                     write!(f, "{base}/{length}")?;
                 }
                 KeyField::Number(number) => write!(f, "{number}")?,
             }
         }
         match self.value {
-            Some(address) => write!(f, " : {}", family.ip(address)),
+            Some(address) => write!(f, " : {}", family.to_kernel_ip(address)),
             None => Ok(()),
         }
     }

@@ -17,7 +17,7 @@ pub struct DesiredRouterState {
     /// The networks that this node has tasks in, by id. Others may be missing.
     pub networks: BTreeMap<String, RouterNetwork>,
     /// The cluster's address pool. These addresses are never routed externally, even if `networks` does not list them.
-    pub pool: Vec<Subnet>,
+    pub address_pool: Vec<Subnet>,
     /// The tasks of this node, by id.
     pub tasks: BTreeMap<String, RouterTask>,
     /// Maps each service's virtual IP to the addresses of its ready tasks on all nodes.
@@ -27,13 +27,13 @@ pub struct DesiredRouterState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouterNode {
     /// The address at which other nodes reach this node's host.
-    pub underlay: IpAddr,
+    pub underlay_ip: IpAddr,
     /// The MTU of the underlay at that address.
     pub mtu: u32,
     /// The address blocks from which the node assigns task addresses, across all networks.
     pub blocks: Vec<Subnet>,
     /// The node's WireGuard public key. Without a key, the node does not take part in encrypted networks.
-    pub key: Option<PublicKey>,
+    pub public_key: Option<PublicKey>,
 }
 
 /// The kind of tunnel that carries packets to another node.
@@ -90,7 +90,7 @@ impl DesiredRouterState {
         let subnets: Vec<Subnet> =
             networks.values().flat_map(|network| &network.subnets).copied().collect();
         let is_dual_stack = |address| subnets.iter().any(|subnet| subnet.contains(address));
-        let mut subset = DesiredRouterState { networks, pool: Vec::new(), ..self.clone() };
+        let mut subset = DesiredRouterState { networks, address_pool: Vec::new(), ..self.clone() };
         for node in subset.nodes.values_mut() {
             node.blocks.retain(|block| is_dual_stack(block.network()));
         }
@@ -132,12 +132,12 @@ impl DesiredRouterState {
             let before = encrypted.partition_point(|subnet| subnet.network() <= block.network());
             encrypted[..before].last().is_some_and(|subnet| subnet.contains(block.network()))
         };
-        let can_encrypt = self.local_node().is_some_and(|local| local.key.is_some());
+        let can_encrypt = self.local_node().is_some_and(|local| local.public_key.is_some());
         let mut remote = Vec::new();
         for node in self.peers() {
             for block in &node.blocks {
                 let kind = if is_encrypted(block) {
-                    node.key.filter(|_| can_encrypt).map(TunnelKind::Encrypted)
+                    node.public_key.filter(|_| can_encrypt).map(TunnelKind::Encrypted)
                 } else {
                     Some(TunnelKind::Unencrypted)
                 };
@@ -150,7 +150,7 @@ impl DesiredRouterState {
     /// Returns non-overlapping subnets that cover all addresses of the cluster.
     pub fn cluster_subnets(&self) -> Vec<Subnet> {
         let networks = self.networks.values().flat_map(|network| &network.subnets);
-        let mut all: Vec<Subnet> = networks.chain(&self.pool).copied().collect();
+        let mut all: Vec<Subnet> = networks.chain(&self.address_pool).copied().collect();
         all.sort_by_key(|subnet| (subnet.network(), subnet.prefix_len()));
         let mut distinct: Vec<Subnet> = Vec::new();
         for subnet in all {
@@ -248,12 +248,12 @@ mod tests {
         };
         assert_eq!(kinds(&desired), [TunnelKind::Unencrypted]);
         desired.networks.get_mut("1").unwrap().encrypted = true;
-        let keys = ["n1", "n2"].map(|node| desired.nodes[node].key.unwrap());
+        let keys = ["n1", "n2"].map(|node| desired.nodes[node].public_key.unwrap());
         assert_eq!(kinds(&desired), [TunnelKind::Encrypted(keys[1])]);
         for node in ["n1", "n2"] {
-            let key = desired.nodes.get_mut(node).unwrap().key.take();
+            let key = desired.nodes.get_mut(node).unwrap().public_key.take();
             assert_eq!(kinds(&desired), [], "{node}");
-            desired.nodes.get_mut(node).unwrap().key = key;
+            desired.nodes.get_mut(node).unwrap().public_key = key;
         }
     }
 
@@ -276,7 +276,7 @@ mod tests {
     fn cluster_subnets_do_not_overlap() {
         let mut desired = sample::desired_state();
         assert_eq!(desired.cluster_subnets(), [subnet("10.1.0.0/24"), subnet("10.2.0.0/24")]);
-        desired.pool = vec![subnet("10.0.0.0/14")];
+        desired.address_pool = vec![subnet("10.0.0.0/14")];
         assert_eq!(desired.cluster_subnets(), [subnet("10.0.0.0/14")]);
     }
 }

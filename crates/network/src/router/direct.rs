@@ -116,11 +116,11 @@ async fn try_ensure(
     host_rules: &mut HostTableState,
     desired: &DesiredRouterState,
 ) -> Result<DirectDevice, DirectPathError> {
-    let RouterInner { router, host, config, .. } = inner;
+    let RouterInner { router, host_netlink: host, config, .. } = inner;
     let Some(node) = desired.local_node() else { return Err(DirectPathError::NoPeers) };
-    let IpAddr::V4(host_ip) = node.underlay else { return Err(NicError::Ipv6.into()) };
+    let IpAddr::V4(host_ip) = node.underlay_ip else { return Err(NicError::Ipv6.into()) };
     let nic_index =
-        host.link_with_address(node.underlay).await?.ok_or(NicError::BehindNat(host_ip))?;
+        host.link_with_address(node.underlay_ip).await?.ok_or(NicError::BehindNat(host_ip))?;
     let nics = host.interfaces().await?;
     let nic = nics.iter().find(|candidate| candidate.index == nic_index);
     let nic = nic.ok_or(NicError::BehindNat(host_ip))?;
@@ -138,7 +138,8 @@ async fn try_ensure(
     }
     let table = host_rules::table(&config.nft_table);
     let rules = host_rules::rules(&table, &config.direct_device, nic, &segment);
-    // Fail early if these rules were just rejected: creating the device in vain would trigger another reconciliation.
+    // Fail early if the kernel has just rejected these rules. Creating the device and deleting it again would notify
+    // the router of a change, which would trigger another reconciliation.
     host_rules.check_not_rejected(&rules)?;
     let (index, is_new) = ensure_veth(inner, &segment).await?;
     sync_neighbours(&router.netlink, index, &segment).await?;
@@ -150,7 +151,7 @@ async fn try_ensure(
 /// Returns the device's index, and whether it was just created. The pair is recreated if its host end is missing or the
 /// NIC's MAC address changed, because the kernel accepts only frames addressed to the device's own MAC address.
 async fn ensure_veth(inner: &RouterInner, segment: &LanSegment) -> io::Result<(u32, bool)> {
-    let RouterInner { router, host, config, .. } = inner;
+    let RouterInner { router, host_netlink: host, config, .. } = inner;
     let find_router_end = |nics: Vec<NetworkInterface>| {
         nics.into_iter().find(|candidate| candidate.name == DIRECT_DEVICE)
     };
@@ -165,7 +166,7 @@ async fn ensure_veth(inner: &RouterInner, segment: &LanSegment) -> io::Result<(u
             if mtu != segment.mtu {
                 netlink.set_mtu(index, segment.mtu).await?;
             }
-            netlink.set_up(index).await?;
+            netlink.set_link_up(index).await?;
         }
         return Ok((existing.index, false));
     }
@@ -193,8 +194,8 @@ async fn ensure_veth(inner: &RouterInner, segment: &LanSegment) -> io::Result<(u
     let (Some(host_end), Some(router_end)) = (host_end, router_end) else {
         return Err(io::ErrorKind::NotFound.into());
     };
-    host.set_up(host_end.index).await?;
-    router.netlink.set_up(router_end.index).await?;
+    host.set_link_up(host_end.index).await?;
+    router.netlink.set_link_up(router_end.index).await?;
     host.wait_for_carrier(host_end.index).await?;
     Ok((router_end.index, true))
 }
@@ -222,7 +223,7 @@ fn find_segment(
 ) -> LanSegment {
     let mut peers: BTreeMap<Ipv4Addr, Vec<Subnet>> = BTreeMap::new();
     for (node, block, tunnel_kind) in desired.remote_blocks() {
-        if let (TunnelKind::Unencrypted, IpAddr::V4(peer)) = (tunnel_kind, node.underlay)
+        if let (TunnelKind::Unencrypted, IpAddr::V4(peer)) = (tunnel_kind, node.underlay_ip)
             && node.mtu == mtu
             && peer != host_ip
         {

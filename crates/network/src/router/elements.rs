@@ -17,7 +17,7 @@ use crate::{Ipv6Prefix, Subnet};
 pub struct RulesetElements {
     sets: BTreeMap<&'static str, BTreeSet<SetElement>>,
     services: ServiceBackends,
-    node: String,
+    local_node_id: String,
     /// The IPv6 prefix, and the elements of the IPv6 table, whose addresses are mirrored under that prefix.
     ipv6: Option<(Ipv6Prefix, Box<RulesetElements>)>,
 }
@@ -62,7 +62,7 @@ impl RulesetElements {
             }
         }
         let (services, node) = (desired.services.clone(), desired.node.clone());
-        RulesetElements { sets, services, node, ipv6: None }
+        RulesetElements { sets, services, local_node_id: node, ipv6: None }
     }
 
     /// Adds the IPv6 elements, given the dual-stack subset of the desired state.
@@ -89,7 +89,7 @@ impl RulesetElements {
     pub fn removed_backends(&self, next: &RulesetElements) -> BTreeSet<(Ipv4Addr, Ipv4Addr)> {
         let empty = BTreeSet::new();
         let mut removed = BTreeSet::new();
-        for (service, before, after) in changed_services(&self.services, &next.services) {
+        for (service, before, after) in diff_services(&self.services, &next.services) {
             let departed = before.unwrap_or(&empty).difference(after.unwrap_or(&empty));
             removed.extend(departed.map(|task| (service, *task)));
         }
@@ -124,9 +124,9 @@ impl RulesetElements {
             removed.push(SetChange::new(false, name, before.difference(after).cloned()));
             added.push(SetChange::new(true, name, after.difference(before).cloned()));
         }
-        for (service, before, after) in changed_services(&self.services, &next.services) {
-            let before = before.and_then(|tasks| assign_buckets(&self.node, tasks));
-            let after = after.and_then(|tasks| assign_buckets(&next.node, tasks));
+        for (service, before, after) in diff_services(&self.services, &next.services) {
+            let before = before.and_then(|tasks| assign_buckets(&self.local_node_id, tasks));
+            let after = after.and_then(|tasks| assign_buckets(&next.local_node_id, tasks));
             removed.extend(bucket_changes(false, service, before.as_ref(), after.as_ref()));
             added.extend(bucket_changes(true, service, after.as_ref(), before.as_ref()));
         }
@@ -150,7 +150,7 @@ type ServiceBackends = BTreeMap<Ipv4Addr, Backends>;
 
 /// Returns the services that differ, with their old and new backends. Both maps are sorted, so a merge needs no
 /// lookups.
-fn changed_services<'a>(
+fn diff_services<'a>(
     before: &'a ServiceBackends,
     after: &'a ServiceBackends,
 ) -> Vec<(Ipv4Addr, Option<&'a Backends>, Option<&'a Backends>)> {
@@ -178,12 +178,13 @@ fn bucket_changes(
     let buckets = buckets?;
     let other = other.filter(|other| other.map_index == buckets.map_index);
     let differs = |(bucket, task): &(u32, &Ipv4Addr)| {
-        other.is_none_or(|other| other.tasks.get(*bucket as usize) != Some(*task))
+        other.is_none_or(|other| other.task_by_bucket.get(*bucket as usize) != Some(*task))
     };
-    let elements = (0..).zip(&buckets.tasks).filter(differs).map(|(bucket, task)| SetElement {
-        key: vec![KeyField::Address(service), KeyField::Number(FIRST_BUCKET + bucket)],
-        value: Some(*task),
-    });
+    let elements =
+        (0..).zip(&buckets.task_by_bucket).filter(differs).map(|(bucket, task)| SetElement {
+            key: vec![KeyField::Address(service), KeyField::Number(FIRST_BUCKET + bucket)],
+            value: Some(*task),
+        });
     Some(SetChange::new(is_add, &map_name(MAP_SIZES[buckets.map_index]), elements))
 }
 

@@ -4,8 +4,11 @@
 //! port. Packets that a peer's router generates have the source address that all routers share, so WireGuard drops
 //! them. A datagram to a closed port therefore gets no reply, not even an ICMP error.
 
-// Managers distribute the public keys: they cannot read recorded traffic, but could hand out false keys. A network's
-// default depends on the nodes' kernels, so encryption needs no setup and never slows a cluster unexpectedly.
+// Managers distribute the public keys, so a manager cannot decrypt recorded traffic, but could hand out false keys.
+//
+// Whether a network is encrypted by default depends on the nodes' kernels, so encryption needs no setup and never slows
+// a cluster unexpectedly.
+//
 // `wireguard-go` runs as long as its device exists, so it survives worker restarts.
 //
 // Rejected alternatives: IPsec (many components, and rules that other programs flush), and VXLAN inside WireGuard (50
@@ -17,7 +20,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use super::desired_state::{DesiredRouterState, TunnelKind};
-use super::error::{RouterError, at_step};
+use super::error::{RouterError, setup_error};
 use super::router_netns::RouterNetns;
 use super::{RouterConfig, WIREGUARD_DEVICE, WIREGUARD_OVERHEAD};
 use crate::kernel::netlink::Netlink;
@@ -28,7 +31,7 @@ use crate::{Ipv6Prefix, Subnet};
 /// The WireGuard implementation and private key of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncryptionConfig {
-    pub encrypter: WireguardBackend,
+    pub backend: WireguardBackend,
     pub key: PrivateKey,
 }
 
@@ -53,10 +56,9 @@ pub async fn ensure_tunnel(
     state: &mut WireguardState,
 ) -> Result<Option<u32>, RouterError> {
     let is_needed = desired.networks.values().any(|network| network.encrypted);
-    let Some(EncryptionConfig { encrypter: backend, key }) =
-        config.encryption.as_ref().filter(|_| is_needed)
+    let Some(EncryptionConfig { backend, key }) = config.encryption.as_ref().filter(|_| is_needed)
     else {
-        let step = || at_step("removing the encrypted tunnel");
+        let step = || setup_error("removing the encrypted tunnel");
         if let Some(old) = router.netlink.link(WIREGUARD_DEVICE).await.map_err(step())? {
             router.netlink.delete_link(old.index).await.map_err(step())?;
         }
@@ -66,7 +68,7 @@ pub async fn ensure_tunnel(
         WireguardBackend::Kernel => (*backend, WIREGUARD_DEVICE.to_owned()),
         WireguardBackend::Userspace => (*backend, config.wireguard_go_name.clone()),
     };
-    let is_ipv6 = desired.local_node().is_some_and(|own| own.underlay.is_ipv6());
+    let is_ipv6 = desired.local_node().is_some_and(|own| own.underlay_ip.is_ipv6());
     let mtu = mtu.saturating_sub(WIREGUARD_OVERHEAD[usize::from(is_ipv6)]);
     let mut device =
         router.ensure_wireguard(host, encrypter, &config.wireguard_go_name, mtu).await?;
@@ -74,7 +76,8 @@ pub async fn ensure_tunnel(
     let mut tunnel = tunnel_config(desired, key, config.encrypted_port);
     for (key, peer) in &mut tunnel.peers {
         peer.keep_alive = is_behind_nat;
-        peer.has_moved = state.endpoints.get(key).is_some_and(|old| Some(*old) != peer.endpoint);
+        peer.has_new_address =
+            state.endpoints.get(key).is_some_and(|old| Some(*old) != peer.endpoint);
     }
     let tunnel = Arc::new(tunnel);
     let configure = || {
@@ -86,15 +89,15 @@ pub async fn ensure_tunnel(
         // API.
         tracing::debug!(%error, "recreating the encrypted tunnel");
         let deleted = router.netlink.delete_link(device.index).await;
-        deleted.map_err(at_step("removing the encrypted tunnel"))?;
+        deleted.map_err(setup_error("removing the encrypted tunnel"))?;
         device = router.ensure_wireguard(host, encrypter, &config.wireguard_go_name, mtu).await?;
-        configure().await.map_err(at_step("configuring the encrypted tunnel's peers"))?;
+        configure().await.map_err(setup_error("configuring the encrypted tunnel's peers"))?;
     }
     let endpoints = tunnel.peers.iter().filter_map(|(key, peer)| Some((*key, peer.endpoint?)));
     state.endpoints = endpoints.collect();
     if !device.is_up {
-        let result = router.netlink.set_up(device.index).await;
-        result.map_err(at_step("bringing the encrypted tunnel up"))?;
+        let result = router.netlink.set_link_up(device.index).await;
+        result.map_err(setup_error("bringing the encrypted tunnel up"))?;
     }
     Ok(Some(device.index))
 }
@@ -105,10 +108,10 @@ fn tunnel_config(desired: &DesiredRouterState, key: &PrivateKey, port: u16) -> W
     for (node, block, tunnel_kind) in desired.remote_blocks() {
         let TunnelKind::Encrypted(key) = tunnel_kind else { continue };
         let peer = tunnel.peers.entry(key).or_default();
-        let endpoint = peer.endpoint.get_or_insert(SocketAddr::new(node.underlay, port));
+        let endpoint = peer.endpoint.get_or_insert(SocketAddr::new(node.underlay_ip, port));
         // Keys are unique. If a node claims another node's key anyway, their address blocks are not merged into one
         // peer.
-        if endpoint.ip() == node.underlay {
+        if endpoint.ip() == node.underlay_ip {
             peer.allowed_ips.insert((block.network().into(), block.prefix_len()));
             let ipv6 = networks.iter().find(|(subnet, _)| subnet.contains(block.network()));
             peer.allowed_ips.extend(ipv6.map(|(_, prefix)| {
@@ -133,7 +136,7 @@ mod tests {
         desired.networks.get_mut("1").unwrap().encrypted = true;
         desired.nodes.get_mut("n2").unwrap().blocks.push(sample::subnet("10.2.0.16/28"));
         let config = tunnel_config(&desired, &key, 7103);
-        let peer = &config.peers[&desired.nodes["n2"].key.unwrap()];
+        let peer = &config.peers[&desired.nodes["n2"].public_key.unwrap()];
         assert_eq!(peer.endpoint, Some("192.0.2.2:7103".parse().unwrap()));
         let ipv4 = (IpAddr::from([10, 1, 0, 16]), 28);
         assert_eq!(peer.allowed_ips, [ipv4].into());
@@ -141,7 +144,7 @@ mod tests {
         let config = tunnel_config(&desired, &key, 7103);
         let ipv6 = ("fd01::a01:10".parse().unwrap(), 124);
         assert_eq!(
-            config.peers[&desired.nodes["n2"].key.unwrap()].allowed_ips,
+            config.peers[&desired.nodes["n2"].public_key.unwrap()].allowed_ips,
             [ipv4, ipv6].into()
         );
     }

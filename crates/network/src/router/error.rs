@@ -33,7 +33,7 @@ pub enum RouterError {
 
 impl RouterError {
     /// Formats the error and its direct cause on one line.
-    pub(super) fn with_cause(&self) -> String {
+    pub(super) fn format_with_cause(&self) -> String {
         match std::error::Error::source(self) {
             Some(cause) => format!("{self}: {cause}"),
             None => self.to_string(),
@@ -41,14 +41,11 @@ impl RouterError {
     }
 }
 
-pub(super) fn at_step(step: &'static str) -> impl FnOnce(io::Error) -> RouterError {
+pub(super) fn setup_error(step: &'static str) -> impl FnOnce(io::Error) -> RouterError {
     move |source| RouterError::Setup { step, source }
 }
 
-pub(super) fn at_task_step(
-    task: &str,
-    step: &'static str,
-) -> impl FnOnce(io::Error) -> RouterError {
+pub(super) fn task_error(task: &str, step: &'static str) -> impl FnOnce(io::Error) -> RouterError {
     let task = task.to_owned();
     move |source| RouterError::Task { task, step, source }
 }

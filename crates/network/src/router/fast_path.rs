@@ -11,8 +11,8 @@
 //! ([`FastPathState::open`]), so that they do not delay task starts. If the state is uncertain, all fast path rules are
 //! deleted, and open connections use the slow path in the meantime.
 //!
-//! Packets leave through a separate tunnel device, because the slow path's device needs a route to select the peer. The
-//! packets are identical on the wire.
+//! Packets leave through a separate tunnel device, named `shortcut`. The slow path's device takes the peer's address
+//! from the packet's route, and the fast path skips routing. The packets are identical on the wire.
 //!
 //! The fast path requires the netdev egress hook of Linux 5.16. Without it, all packets take the slow path.
 //!
@@ -27,7 +27,7 @@ use std::os::fd::AsFd;
 
 pub use plan::FastPathPlan;
 
-use super::error::{RouterError, at_step};
+use super::error::{RouterError, setup_error};
 use super::router_netns::RouterNetns;
 use crate::kernel::family::IpFamily;
 use crate::kernel::netfilter::conntrack;
@@ -57,15 +57,16 @@ pub enum FastPathState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FastPathDevices {
     pub vxlan: SendOnlyVxlan,
-    /// Indexes of the devices that receive from peers. They are tracked because chains are deleted with their device.
-    pub tunnel: u32,
-    pub direct: Option<u32>,
+    /// Indexes of the devices that receive from peers. The kernel deletes a netdev chain with its device, so a new
+    /// index means that the rules must be loaded again.
+    pub tunnel_index: u32,
+    pub direct_index: Option<u32>,
 }
 
 impl FastPathState {
     /// Returns whether the fast path forwards packets to this veth.
     pub fn forwards_to(&self, veth: &str) -> bool {
-        matches!(self, Self::Open { installed, .. } if installed.local.contains_key(veth))
+        matches!(self, Self::Open { installed, .. } if installed.local_veths.contains_key(veth))
     }
 
     /// Removes the entries that are not in `next`. This must happen before the slow path forbids their traffic.
@@ -96,7 +97,7 @@ impl FastPathState {
         if !matches!(self, Self::Closed | Self::Unsupported) {
             *self = Self::Unknown;
             router
-                .load(format!(
+                .load_rules(format!(
                     "table netdev {FAST_PATH_TABLE}\ndelete table netdev {FAST_PATH_TABLE}\n"
                 ))
                 .await?;
@@ -119,7 +120,7 @@ impl FastPathState {
             .netlink
             .link(FAST_PATH_DEVICE)
             .await
-            .map_err(at_step("finding its devices"))?
+            .map_err(setup_error("finding its devices"))?
             .is_some();
         if devices_changed || !has_device {
             self.clear(router).await?;
@@ -161,13 +162,15 @@ async fn add_entries(
     added: &FastPathPlan,
     installed: &FastPathPlan,
 ) -> Result<(), RouterError> {
-    add_peers(router, devices.vxlan, added).await.map_err(at_step("adding fast path peers"))?;
-    router.load(rules::supporting_rules(added, installed, devices.direct.is_some())).await?;
+    add_peers(router, devices.vxlan, added).await.map_err(setup_error("adding fast path peers"))?;
+    router
+        .load_rules(rules::supporting_rules(added, installed, devices.direct_index.is_some()))
+        .await?;
     // From here on the rules record every translated connection. Earlier ones are read from conntrack.
     let dnat_pairs =
         netns::run_in(router.netns.as_fd(), || conntrack::dnat_pairs(IpFamily::Ipv4)).await;
-    let dnat_pairs = dnat_pairs.map_err(at_step("reading translated connections"))?;
-    router.load(rules::activation_rules(added, &dnat_pairs)).await.map(drop)
+    let dnat_pairs = dnat_pairs.map_err(setup_error("reading translated connections"))?;
+    router.load_rules(rules::activation_rules(added, &dnat_pairs)).await.map(drop)
 }
 
 /// Deletes the conntrack entries of TCP connections that now use the fast path. Conntrack would miss their close, and
@@ -175,10 +178,12 @@ async fn add_entries(
 async fn flush_conntrack(router: &RouterNetns, plan: &FastPathPlan) -> Result<(), RouterError> {
     let plan = plan.clone();
     let flush = move || {
-        conntrack::delete_untranslated_tcp(IpFamily::Ipv4, |one, other| plan.connects(one, other))
+        conntrack::delete_untranslated_tcp(IpFamily::Ipv4, |one, other| {
+            plan.carries_traffic(one, other)
+        })
     };
     let result = netns::run_in(router.netns.as_fd(), flush).await;
-    result.map_err(at_step("flushing conntrack entries for the fast path"))
+    result.map_err(setup_error("flushing conntrack entries for the fast path"))
 }
 
 /// Creates a new device and the base rules, which forward nothing yet.
@@ -187,7 +192,7 @@ async fn create_device_and_table(
     host: &Netlink,
     devices: FastPathDevices,
 ) -> Result<(), RouterError> {
-    let step = || at_step("creating the fast path device");
+    let step = || setup_error("creating the fast path device");
     if let Some(old) = router.netlink.link(FAST_PATH_DEVICE).await.map_err(step())? {
         router.netlink.delete_link(old.index).await.map_err(step())?;
     }
@@ -196,14 +201,14 @@ async fn create_device_and_table(
         .map_err(step())?;
     let link = router.netlink.link(FAST_PATH_DEVICE).await.map_err(step())?;
     let link = link.ok_or_else(|| step()(io::ErrorKind::NotFound.into()))?;
-    router.netlink.set_up(link.index).await.map_err(step())?;
-    router.load(rules::base_table(devices.direct.is_some())).await.map(drop)
+    router.netlink.set_link_up(link.index).await.map_err(step())?;
+    router.load_rules(rules::base_table(devices.direct_index.is_some())).await.map(drop)
 }
 
 /// Returns whether netdev rules can match outgoing packets. Otherwise they cannot detect which connections the slow
 /// path translates, and the fast path would break some of them.
 async fn has_egress_hook(router: &RouterNetns) -> Result<bool, RouterError> {
-    match router.load(rules::egress_probe()).await {
+    match router.load_rules(rules::egress_probe()).await {
         Ok(_) => Ok(true),
         Err(RouterError::Firewall { source: nft::NftError::Rejected { reason, .. }, .. }) => {
             tracing::info!(reason, "no netdev egress hook: the fast path is disabled");
@@ -222,7 +227,7 @@ async fn add_peers(
     let Some(link) = router.netlink.link(FAST_PATH_DEVICE).await? else {
         return Err(io::ErrorKind::NotFound.into());
     };
-    for (block, host) in added.remote.values().flatten() {
+    for (block, host) in added.remote_blocks.values().flatten() {
         let [a, b, c, d] = block.octets();
         let mac = [0x02, 0x45, a, b, c, d];
         router.netlink.set_fdb_entry(link.index, mac, *host, device.remote_port).await?;
@@ -239,24 +244,26 @@ fn removal_transaction(removed: &FastPathPlan, next: &FastPathPlan) -> NftTransa
         transaction.update_elements(NFPROTO_NETDEV, false, set, &keys);
     };
     let key = |address: &Ipv4Addr| address.octets().to_vec();
-    let local_keys: Vec<_> = removed.addresses().map(|(address, _)| key(address)).collect();
+    let local_keys: Vec<_> = removed.local_addresses().map(|(address, _)| key(address)).collect();
     delete("cl_near", local_keys.clone());
     delete("cl_notes", local_keys);
-    for (set, networks) in [("of", &removed.remote), ("direct", &removed.direct)] {
+    for (set, networks) in [("of", &removed.remote_blocks), ("direct", &removed.direct_blocks)] {
         for (network, blocks) in networks {
             delete(&format!("cl_{set}_{network}"), blocks.keys().map(key).collect());
         }
     }
-    for veth in removed.local.keys() {
+    for veth in removed.local_veths.keys() {
         transaction.delete_chain(NFPROTO_NETDEV, &format!("cl_{veth}"));
     }
-    for (address, _) in removed.addresses() {
+    for (address, _) in removed.local_addresses() {
         for chain in ["in", "note"] {
             transaction.delete_chain(NFPROTO_NETDEV, &format!("cl_{chain}_{address}"));
         }
         transaction.delete_set(NFPROTO_NETDEV, &format!("cl_led_{address}"));
     }
-    for network in removed.remote.keys().filter(|network| !next.remote.contains_key(*network)) {
+    for network in
+        removed.remote_blocks.keys().filter(|network| !next.remote_blocks.contains_key(*network))
+    {
         transaction.delete_chain(NFPROTO_NETDEV, &format!("cl_out_{network}"));
         for set in ["of", "direct"] {
             transaction.delete_set(NFPROTO_NETDEV, &format!("cl_{set}_{network}"));

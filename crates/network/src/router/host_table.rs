@@ -22,12 +22,12 @@ impl fmt::Display for NftTableId {
 /// The rules that were last loaded into a table, and the listing that `nft` printed right afterwards.
 #[derive(Debug, Default)]
 pub struct HostTableState {
-    text: String,
+    loaded_rules: String,
     listing: String,
     /// The host's ruleset generation at which the listing was last verified.
     generation: Option<u32>,
     /// The rules that `nft` last rejected, with the time and the reason.
-    rejected: Option<(String, Instant, String)>,
+    last_rejection: Option<(String, Instant, String)>,
 }
 
 /// Delay before rejected rules are tried again.
@@ -61,25 +61,25 @@ impl HostTableState {
         table: &NftTableId,
         is_intact: bool,
     ) -> Result<(), RouterError> {
-        if is_intact && text == self.text {
+        if is_intact && text == self.loaded_rules {
             return Ok(());
         }
-        (self.rejected, self.generation) = (None, None);
+        (self.last_rejection, self.generation) = (None, None);
         if let Err(error) = nft::load(&text).await {
             if let nft::NftError::Rejected { reason, .. } = &error {
-                self.rejected = Some((text, Instant::now(), reason.clone()));
+                self.last_rejection = Some((text, Instant::now(), reason.clone()));
             }
             return Err(host_firewall_error(error));
         }
         self.listing = list_table(table).await.map_err(host_firewall_error)?;
-        self.text = text;
+        self.loaded_rules = text;
         Ok(())
     }
 
     /// Returns the error of [`HostTableState::load`] again if it recently rejected the same rules, without running
     /// `nft`.
     pub fn check_not_rejected(&self, text: &str) -> Result<(), RouterError> {
-        match &self.rejected {
+        match &self.last_rejection {
             Some((rejected, rejected_at, reason))
                 if rejected == text && rejected_at.elapsed() < REJECTED_RETRY_DELAY =>
             {
@@ -97,7 +97,7 @@ impl HostTableState {
         nft::load(&format!("table {table}\ndelete table {table}\n"))
             .await
             .map_err(host_firewall_error)?;
-        (self.text, self.listing, self.generation) = Default::default();
+        (self.loaded_rules, self.listing, self.generation) = Default::default();
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ const MAX_MAP_SIZE: usize = MAP_SIZES[MAP_SIZES.len() - 1];
 pub struct ServiceBuckets {
     /// Index into [`MAP_SIZES`].
     pub map_index: usize,
-    pub tasks: Vec<Ipv4Addr>,
+    pub task_by_bucket: Vec<Ipv4Addr>,
 }
 
 /// Assigns buckets to tasks, or returns `None` if there are no tasks. If the tasks outnumber the buckets of the largest
@@ -35,7 +35,7 @@ pub fn assign_buckets(node: &str, tasks: &BTreeSet<Ipv4Addr>) -> Option<ServiceB
     let map_index = even_fit.unwrap_or(MAP_SIZES.len() - 1);
     Some(ServiceBuckets {
         map_index,
-        tasks: tasks.iter().cycle().take(MAP_SIZES[map_index]).copied().collect(),
+        task_by_bucket: tasks.iter().cycle().take(MAP_SIZES[map_index]).copied().collect(),
     })
 }
 
@@ -52,9 +52,13 @@ mod tests {
         assert_eq!(buckets_for(0), None);
         for count in 1..=MAX_MAP_SIZE {
             let buckets = buckets_for(u32::try_from(count).unwrap()).unwrap();
-            assert_eq!(buckets.tasks.len(), MAP_SIZES[buckets.map_index]);
+            assert_eq!(buckets.task_by_bucket.len(), MAP_SIZES[buckets.map_index]);
             let share = |task: u32| {
-                buckets.tasks.iter().filter(|bucket| **bucket == Ipv4Addr::from(task)).count()
+                buckets
+                    .task_by_bucket
+                    .iter()
+                    .filter(|bucket| **bucket == Ipv4Addr::from(task))
+                    .count()
             };
             let shares = (0..u32::try_from(count).unwrap()).map(share);
             let (min, max) = (shares.clone().min().unwrap(), shares.max().unwrap());
@@ -70,7 +74,7 @@ mod tests {
         let tasks = (0..1000).map(Ipv4Addr::from).collect();
         let (one, other) =
             (assign_buckets("n1", &tasks).unwrap(), assign_buckets("n2", &tasks).unwrap());
-        assert_eq!(one.tasks.len(), MAX_MAP_SIZE);
+        assert_eq!(one.task_by_bucket.len(), MAX_MAP_SIZE);
         assert_eq!(one, assign_buckets("n1", &tasks).unwrap());
         assert_ne!(one, other);
     }

@@ -26,7 +26,7 @@ pub fn preflight_check() -> io::Result<Result<(), RouterError>> {
 }
 
 /// Returns the WireGuard implementation that works on this host, preferring the kernel's. Nothing is left behind.
-pub fn detect_encrypter() -> io::Result<Option<WireguardBackend>> {
+pub fn detect_wireguard_backend() -> io::Result<Option<WireguardBackend>> {
     in_scratch_namespaces(async || {
         for encrypter in [WireguardBackend::Kernel, WireguardBackend::Userspace] {
             match retry_on_timeout(async || try_encryption(encrypter).await).await {
@@ -41,8 +41,8 @@ pub fn detect_encrypter() -> io::Result<Option<WireguardBackend>> {
     })
 }
 
-/// Retries a check that timed out. The result lasts until the worker restarts, so a slow moment after boot must not
-/// decide it.
+/// Retries a check that timed out. The worker keeps the result until it restarts, so a host that is briefly slow after
+/// boot must not end up without encryption.
 async fn retry_on_timeout(
     mut check: impl AsyncFnMut() -> Result<(), RouterError>,
 ) -> Result<(), RouterError> {
@@ -60,20 +60,20 @@ async fn retry_on_timeout(
 }
 
 async fn try_encryption(encrypter: WireguardBackend) -> Result<(), RouterError> {
-    let to_error = super::at_step("trying encryption");
+    let to_error = super::setup_error("trying encryption");
     let (key, host) = match (PrivateKey::generate(), Netlink::open()) {
         (Ok(key), Ok(host)) => (key, host),
         (Err(error), _) | (_, Err(error)) => return Err(to_error(error)),
     };
     let mut desired = sample_state();
     for node in desired.nodes.values_mut() {
-        node.key = Some(key.public());
+        node.public_key = Some(key.public_key());
     }
     let config = RouterConfig {
         // The name must differ from the real router's, because `wireguard-go` may keep its sockets in a shared
         // directory.
         wireguard_go_name: "cluster-trial".to_owned(),
-        encryption: Some(EncryptionConfig { encrypter, key }),
+        encryption: Some(EncryptionConfig { backend: encrypter, key }),
         ..RouterConfig::default()
     };
     let router = RouterNetns::open(&config.netns).await?;
@@ -108,7 +108,10 @@ fn in_scratch_namespaces<T: Send + 'static>(
 fn sample_state() -> DesiredRouterState {
     let node = |last_octet, blocks| {
         let underlay = Ipv4Addr::new(192, 0, 2, last_octet).into();
-        (format!("n{last_octet}"), RouterNode { underlay, mtu: 1500, blocks, key: None })
+        (
+            format!("n{last_octet}"),
+            RouterNode { underlay_ip: underlay, mtu: 1500, blocks, public_key: None },
+        )
     };
     let subnet = Subnet::DEFAULT;
     DesiredRouterState {
@@ -119,7 +122,8 @@ fn sample_state() -> DesiredRouterState {
             RouterNetwork { subnets: vec![subnet], ..RouterNetwork::default() },
         )]
         .into(),
-        services: [(subnet.nth(1), [subnet.nth(2), subnet.nth(3)].into())].into(),
+        services: [(subnet.address_at(1), [subnet.address_at(2), subnet.address_at(3)].into())]
+            .into(),
         ..DesiredRouterState::default()
     }
 }
@@ -140,7 +144,8 @@ mod tests {
             let result = super::retry_on_timeout(async || {
                 attempts += 1;
                 let failure = failures.get(attempts - 1);
-                failure.map_or(Ok(()), |&kind| Err(crate::router::at_step("testing")(kind.into())))
+                failure
+                    .map_or(Ok(()), |&kind| Err(crate::router::setup_error("testing")(kind.into())))
             })
             .await;
             assert_eq!((result.is_ok(), attempts), (succeeds, expected_attempts), "{failures:?}");
@@ -160,7 +165,10 @@ mod tests {
             };
             let before = snapshot();
             super::preflight_check().unwrap().unwrap();
-            assert!(super::detect_encrypter().unwrap().is_some(), "wireguard-go is missing");
+            assert!(
+                super::detect_wireguard_backend().unwrap().is_some(),
+                "wireguard-go is missing"
+            );
             [before, snapshot()]
         })
         .unwrap();

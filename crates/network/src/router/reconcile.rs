@@ -16,7 +16,7 @@ use std::sync::Arc;
 use super::desired_state::DesiredRouterState;
 use super::direct::DirectDevice;
 use super::elements::RulesetElements;
-use super::error::{RouterError, at_step};
+use super::error::{RouterError, setup_error};
 use super::fast_path::FastPathState;
 use super::host_table::HostTableState;
 use super::router_netns::{RouterNetns, UplinkAddresses};
@@ -46,16 +46,16 @@ pub struct ReconcilerState {
     /// The host's firewall rules for the direct path.
     pub direct_rules: HostTableState,
     /// The ruleset generation after the last load, and the set elements that were loaded.
-    loaded: Option<(u32, RulesetElements)>,
+    loaded_ruleset: Option<(u32, RulesetElements)>,
     fast_path: FastPathState,
     /// Whether all UDP flows to services were verified to reach current tasks. If so, only later changes need a check.
     udp_flows_synced: bool,
     /// The configuration that was last applied to the WireGuard device.
     wireguard: encryption::WireguardState,
     /// The configuration that was last applied to each task's namespace, by task ID.
-    configured: BTreeMap<String, TaskNetConfig>,
+    task_configs: BTreeMap<String, TaskNetConfig>,
     /// The setup that all tasks share. `None` forces a full resync.
-    base: Option<BaseSetup>,
+    base_setup: Option<BaseSetup>,
 }
 
 /// The task-independent setup: interface indexes of the tunnels and the uplink, and the installed routes.
@@ -63,13 +63,13 @@ pub struct ReconcilerState {
 struct BaseSetup {
     tunnel: u32,
     local_addr: Option<IpAddr>,
-    encrypted: Option<u32>,
+    wireguard_index: Option<u32>,
     uplink: u32,
     /// The device that reaches hosts on the same LAN without a tunnel.
     direct: Option<DirectDevice>,
     routes: BTreeMap<Ipv4Cidr, NextHop>,
     /// The installed IPv6 routes. `None` if no network has IPv6, or the host does not support it.
-    ipv6: Option<BTreeMap<Ipv4Cidr, NextHop>>,
+    ipv6_routes: Option<BTreeMap<Ipv4Cidr, NextHop>>,
 }
 
 impl ReconcilerState {
@@ -84,7 +84,7 @@ impl ReconcilerState {
         }
         // The choice of a service's backends may depend on the node's ID.
         if self.desired.as_ref().is_some_and(|old| old.node != desired.node) {
-            self.loaded = None;
+            self.loaded_ruleset = None;
         }
         self.desired = Some(Arc::new(desired));
     }
@@ -97,19 +97,20 @@ impl ReconcilerState {
 
     /// Makes the next reconciliation compare everything with the kernel.
     pub fn request_resync(&mut self) {
-        self.base = None;
+        self.base_setup = None;
     }
 
     /// Returns whether the WireGuard device has disappeared, for example because `wireguard-go` exited.
     pub async fn is_wireguard_missing(&self, router: &RouterNetns) -> bool {
-        let had_device = self.base.as_ref().is_some_and(|base| base.encrypted.is_some());
+        let had_device =
+            self.base_setup.as_ref().is_some_and(|base| base.wireguard_index.is_some());
         had_device && matches!(router.netlink.link(WIREGUARD_DEVICE).await, Ok(None))
     }
 
     /// Returns whether another program changed the router's ruleset.
     pub fn is_ruleset_modified(&self, router: &RouterNetns) -> bool {
         let now = router.generation.current().ok();
-        self.loaded.as_ref().map(|(generation, _)| *generation) != now
+        self.loaded_ruleset.as_ref().map(|(generation, _)| *generation) != now
     }
 }
 
@@ -132,7 +133,7 @@ impl RouterInner {
         state.request_resync();
         let mut notices = self.notices.borrow().clone();
         notices.retain(|notice| !matches!(notice, NetworkNotice::RouterOutOfSync { .. }));
-        notices.push(NetworkNotice::RouterOutOfSync { reason: error.with_cause() });
+        notices.push(NetworkNotice::RouterOutOfSync { reason: error.format_with_cause() });
         self.set_notices(notices);
     }
 
@@ -143,22 +144,22 @@ impl RouterInner {
         let Some(desired) = state.desired.clone() else { return Ok(UnconnectedTasks::new()) };
         let (desired, router) = (&*desired, &self.router);
         let mtu = desired.local_node().map_or(DEFAULT_MTU, |own| own.mtu);
-        // The value is taken, so that a failure below forces a full resync.
-        let base = match state.base.take() {
+        // Take the cached setup out of `state`, so that a failure below leaves `None` and forces a full resync.
+        let base = match state.base_setup.take() {
             Some(base) => base,
             None => self.reconcile_base(state, desired, mtu).await?,
         };
-        let ipv6 = base.ipv6.as_ref().and_then(|_| desired.ipv6_subset());
+        let ipv6 = base.ipv6_routes.as_ref().and_then(|_| desired.ipv6_subset());
         let next = RulesetElements::from_desired(desired).with_ipv6(ipv6.as_ref());
         self.prune_fast_path(state, &self.fast_path_plan(desired, &base)).await?;
-        let before = state.loaded.take();
+        let before = state.loaded_ruleset.take();
         let (removed, lost_blocks) = match &before {
             Some((_, before)) => (before.removed_backends(&next), before.removed_blocks(&next)),
             None => Default::default(),
         };
-        // The flag is taken, so that all flows are checked after a failure below.
+        // Reset the flag until the flush succeeds, so that all flows are checked after a failure below.
         let was_synced = std::mem::take(&mut state.udp_flows_synced) && before.is_some();
-        state.loaded = Some(sync_ruleset(router, before, next).await?);
+        state.loaded_ruleset = Some(sync_ruleset(router, before, next).await?);
         let with_ipv6 = ipv6.iter().map(|(prefix, _)| IpFamily::Ipv6(*prefix));
         let families: Vec<IpFamily> = std::iter::once(IpFamily::Ipv4).chain(with_ipv6).collect();
         if !lost_blocks.is_empty()
@@ -180,19 +181,27 @@ impl RouterInner {
         }
         state.udp_flows_synced = flushed.is_ok();
 
-        let BaseSetup { tunnel, local_addr, encrypted, uplink, .. } = base;
-        let reachable = || self.probes.reachable().borrow().clone();
+        let BaseSetup { tunnel, local_addr, wireguard_index: encrypted, uplink, .. } = base;
+        let reachable = || self.probes.watch_reachable().borrow().clone();
         let direct = base.direct.as_ref().map(|device| (device.index, reachable()));
         let veths = BTreeMap::new();
-        let mut devices = RouterDevices { tunnel, local_addr, encrypted, uplink, direct, veths };
-        let veths =
-            veth::remove_stale(router, desired).await.map_err(at_step("removing stale veths"))?;
-        state.configured.retain(|id, _| desired.tasks.contains_key(id));
+        let mut devices = RouterDevices {
+            tunnel,
+            tunnel_source: local_addr,
+            wireguard_index: encrypted,
+            uplink,
+            direct,
+            veths,
+        };
+        let veths = veth::remove_stale(router, desired)
+            .await
+            .map_err(setup_error("removing stale veths"))?;
+        state.task_configs.retain(|id, _| desired.tasks.contains_key(id));
         let mut unconnected = UnconnectedTasks::new();
         for (id, task) in &desired.tasks {
             let config = TaskNetConfig::new(desired, task).with_ipv6(ipv6.as_ref(), id);
             let existing = veths.get(&veth_name(id));
-            let is_configured = state.configured.get(id) == Some(&config);
+            let is_configured = state.task_configs.get(id) == Some(&config);
             if let Some(existing) =
                 existing.filter(|existing| is_configured && existing.is_up && existing.mtu == mtu)
             {
@@ -202,10 +211,10 @@ impl RouterInner {
             if existing.is_none() {
                 state.remove_from_fast_path(router, &veth_name(id)).await?;
             }
-            match veth::connect(router, id, task, &config, existing, mtu).await {
+            match veth::connect_task(router, id, task, &config, existing, mtu).await {
                 Ok(index) => {
                     devices.veths.insert(id.clone(), index);
-                    state.configured.insert(id.clone(), config);
+                    state.task_configs.insert(id.clone(), config);
                 }
                 Err(error) => {
                     unconnected.insert(id.clone(), error);
@@ -214,14 +223,14 @@ impl RouterInner {
         }
         let routes = routes::router_routes(desired, &devices, Some(self.uplink_addresses().host));
         sync_routes(&router.netlink, &base.routes, &routes).await?;
-        let mut ipv6_routes = base.ipv6;
+        let mut ipv6_routes = base.ipv6_routes;
         if let (Some(current), Some((prefix, subset))) = (&mut ipv6_routes, &ipv6) {
             let devices = RouterDevices { direct: None, ..devices };
             let routes = routes::router_routes(subset, &devices, None);
-            sync_routes(&router.netlink.ipv6(*prefix), current, &routes).await?;
+            sync_routes(&router.netlink.with_ipv6_prefix(*prefix), current, &routes).await?;
             *current = routes;
         }
-        state.base = Some(BaseSetup { routes, ipv6: ipv6_routes, ..base });
+        state.base_setup = Some(BaseSetup { routes, ipv6_routes, ..base });
         self.fast_path_wakeup.notify_one();
         Ok(unconnected)
     }
@@ -236,7 +245,7 @@ impl RouterInner {
         let (router, config) = (&self.router, &self.config);
         router.ensure_pinned(&config.netns)?;
         router.configure_routing().await?;
-        let tunnel = router.ensure_tunnel(&self.host, config.tunnel_port, mtu).await?;
+        let tunnel = router.ensure_tunnel(&self.host_netlink, config.tunnel_port, mtu).await?;
         let guard = tunnel_guard::table(&config.nft_table);
         let is_guarded = state.guard_rules.is_intact(&guard, &self.host_generation).await;
         let rules = tunnel_guard::rules(&guard, config.tunnel_port, desired);
@@ -246,21 +255,21 @@ impl RouterInner {
             if tunnel.is_up && !is_guarded {
                 router
                     .netlink
-                    .set_down(tunnel.index)
+                    .set_link_down(tunnel.index)
                     .await
-                    .map_err(at_step("bringing the tunnel down"))?;
+                    .map_err(setup_error("bringing the tunnel down"))?;
             }
             return Err(error);
         }
         let (uplink, mut notices) = self.ensure_uplink(router, desired).await?;
         router.bring_tunnel_up(&tunnel).await?;
         let local_addr =
-            self.local_underlay(desired).await.map_err(at_step("reading addresses"))?;
+            self.local_underlay(desired).await.map_err(setup_error("reading addresses"))?;
         let is_behind_nat = local_addr.is_none() && desired.local_node().is_some();
         let configured = &mut state.wireguard;
         let encrypted = encryption::ensure_tunnel(
             router,
-            &self.host,
+            &self.host_netlink,
             config,
             desired,
             mtu,
@@ -270,7 +279,7 @@ impl RouterInner {
         .await;
         let encrypted = encrypted.unwrap_or_else(|error| {
             // Unencrypted networks keep working.
-            notices.push(NetworkNotice::NoEncryption { reason: error.with_cause() });
+            notices.push(NetworkNotice::NoEncryption { reason: error.format_with_cause() });
             None
         });
         let ipv6 = match desired.ipv6_subnets().next() {
@@ -278,7 +287,7 @@ impl RouterInner {
             None => Ok(None),
         };
         let ipv6 = ipv6.unwrap_or_else(|error| {
-            notices.push(NetworkNotice::NoIpv6 { reason: error.with_cause() });
+            notices.push(NetworkNotice::NoIpv6 { reason: error.format_with_cause() });
             None
         });
         self.set_notices(notices);
@@ -287,14 +296,22 @@ impl RouterInner {
             .netlink
             .table_routes(ROUTE_TABLE)
             .await
-            .map_err(at_step("reading its routes"))?;
-        Ok(BaseSetup { tunnel: tunnel.index, local_addr, encrypted, uplink, direct, routes, ipv6 })
+            .map_err(setup_error("reading its routes"))?;
+        Ok(BaseSetup {
+            tunnel: tunnel.index,
+            local_addr,
+            wireguard_index: encrypted,
+            uplink,
+            direct,
+            routes,
+            ipv6_routes: ipv6,
+        })
     }
 
     /// Returns this node's underlay address if a local interface has it, or `None` if the host is behind NAT.
     async fn local_underlay(&self, desired: &DesiredRouterState) -> io::Result<Option<IpAddr>> {
         let Some(own) = desired.local_node() else { return Ok(None) };
-        Ok(self.host.link_with_address(own.underlay).await?.map(|_| own.underlay))
+        Ok(self.host_netlink.link_with_address(own.underlay_ip).await?.map(|_| own.underlay_ip))
     }
 
     pub(super) fn uplink_addresses(&self) -> UplinkAddresses {
@@ -313,17 +330,17 @@ impl RouterInner {
         router: &RouterNetns,
         desired: &DesiredRouterState,
     ) -> Result<(u32, Vec<NetworkNotice>), RouterError> {
-        let host = &self.host;
-        let links = host.links().await.map_err(at_step("reading devices"))?;
-        let routes = host.routes().await.map_err(at_step("reading routes"))?;
+        let host = &self.host_netlink;
+        let links = host.links().await.map_err(setup_error("reading devices"))?;
+        let routes = host.routes().await.map_err(setup_error("reading routes"))?;
         let mtu = underlay_mtu(&routes, &links);
         let uplink = router
             .ensure_uplink(host, &self.config.host_device, self.uplink_addresses(), mtu)
             .await?;
         let inbound =
-            self.inbound_ports(desired, &links).await.map_err(at_step("reading addresses"))?;
-        let notices = self.maintenance.reconcile(&self.uplink, &inbound, host).await;
-        Ok((uplink.index, notices.map_err(at_step("forwarding packets"))?))
+            self.inbound_ports(desired, &links).await.map_err(setup_error("reading addresses"))?;
+        let notices = self.host_firewall.reconcile(&self.uplink_config, &inbound, host).await;
+        Ok((uplink.index, notices.map_err(setup_error("forwarding packets"))?))
     }
 
     /// Returns the interface and ports on which peers reach this host, if there are peers. IPv6 firewalls are not
@@ -333,11 +350,11 @@ impl RouterInner {
         desired: &DesiredRouterState,
         links: &[Link],
     ) -> io::Result<InboundPorts> {
-        let own = desired.local_node().filter(|own| own.underlay.is_ipv4());
+        let own = desired.local_node().filter(|own| own.underlay_ip.is_ipv4());
         let Some(own) = own.filter(|_| desired.peers().next().is_some()) else {
             return Ok(InboundPorts::default());
         };
-        let device = find_link_by_address(&self.host, links, own.underlay).await?;
+        let device = find_link_by_address(&self.host_netlink, links, own.underlay_ip).await?;
         let mut tunnels = self.config.tunnel_ports();
         if self.config.encryption.is_none() {
             tunnels.last = tunnels.first;
@@ -369,10 +386,10 @@ async fn enable_ipv6(
     router.configure_ipv6(prefix, tunnel).await?;
     router
         .netlink
-        .ipv6(prefix)
+        .with_ipv6_prefix(prefix)
         .table_routes(ROUTE_TABLE)
         .await
-        .map_err(at_step("reading its IPv6 routes"))
+        .map_err(setup_error("reading its IPv6 routes"))
 }
 
 /// Deletes the conntrack entries of UDP flows whose (service, task) pair `is_stale`, so that the kernel picks a new
@@ -432,7 +449,7 @@ async fn sync_routes(
     current: &BTreeMap<Ipv4Cidr, NextHop>,
     desired: &BTreeMap<Ipv4Cidr, NextHop>,
 ) -> Result<(), RouterError> {
-    let step = || at_step("setting its routes");
+    let step = || setup_error("setting its routes");
     for (prefix, route) in current.iter().filter(|(prefix, _)| !desired.contains_key(prefix)) {
         netlink.remove_route(ROUTE_TABLE, *prefix, route).await.map_err(step())?;
     }
@@ -450,7 +467,7 @@ async fn sync_ruleset(
     loaded: Option<(u32, RulesetElements)>,
     next: RulesetElements,
 ) -> Result<(u32, RulesetElements), RouterError> {
-    let now = router.generation.current().map_err(at_step("reading the ruleset generation"))?;
+    let now = router.generation.current().map_err(setup_error("reading the ruleset generation"))?;
     let mut first = next.clone();
     if let Some((generation, before)) = loaded {
         if generation == now && (next.ipv6_prefix().is_none() || before.ipv6_prefix().is_some()) {
@@ -473,11 +490,11 @@ async fn sync_ruleset(
     }
     let text = rules::base_ruleset(first.ipv6_prefix())
         + &RulesetElements::default().diff(&first).to_string();
-    router.load(text).await?;
+    router.load_rules(text).await?;
     let rest = first.diff(&next);
     if !rest.is_empty() {
         router.apply_batch(rest).await?;
     }
-    let generation = router.load(rules::reject_rules(next.ipv6_prefix())).await?;
+    let generation = router.load_rules(rules::reject_rules(next.ipv6_prefix())).await?;
     Ok((generation, next))
 }

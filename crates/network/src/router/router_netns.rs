@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::batch::ElementBatch;
-use super::error::{RouterError, at_step};
+use super::error::{RouterError, setup_error};
 use super::{
     ALLOWED_MARK, BLACKHOLE_TABLE, GATEWAY, REFUSED_MARK, ROUTE_TABLE, TRANSPARENT_MARK,
     TRANSPARENT_TABLE, TUNNEL_DEVICE, TUNNEL_MAC, TUNNEL_NEIGHBOUR, UPLINK_DEVICE,
@@ -31,7 +31,7 @@ pub struct RouterNetns {
     pub changes: ChangeSubscription,
     pub generation: GenerationReader,
     /// Number of ruleset generations that this process caused.
-    pub own_changes: AtomicU32,
+    pub own_change_count: AtomicU32,
 }
 
 const fn sysctl(key: &'static str, value: &'static str) -> Sysctl {
@@ -47,7 +47,8 @@ const SYSCTLS: &[Sysctl] = &[
     // The firewall rules validate each source address individually, so reverse path filtering is not needed.
     sysctl("net/ipv4/conf/all/rp_filter", "0"),
     sysctl("net/ipv4/conf/default/rp_filter", "0"),
-    // All routers have the same address, and send ICMP errors to each other's tasks.
+    // All routers have the same address. An ICMP error from another router to a local task therefore appears to come
+    // from a local address, and must still be accepted.
     sysctl("net/ipv4/conf/all/accept_local", "1"),
     sysctl("net/ipv4/conf/all/send_redirects", "0"),
     sysctl("net/ipv4/conf/default/send_redirects", "0"),
@@ -88,16 +89,31 @@ const POLICY_RULES: [RoutingRule; 8] = [
     RoutingRule {
         priority: 5,
         mark: Some(TRANSPARENT_MARK),
-        only_local: false,
+        is_local_origin_only: false,
         table: TRANSPARENT_TABLE,
     },
-    RoutingRule { priority: 10, mark: Some(ALLOWED_MARK), only_local: false, table: LOCAL_TABLE },
-    RoutingRule { priority: 11, mark: None, only_local: true, table: LOCAL_TABLE },
-    RoutingRule { priority: 20, mark: Some(ALLOWED_MARK), only_local: false, table: ROUTE_TABLE },
-    RoutingRule { priority: 21, mark: None, only_local: true, table: ROUTE_TABLE },
-    RoutingRule { priority: 30, mark: Some(REFUSED_MARK), only_local: false, table: MAIN_TABLE },
-    RoutingRule { priority: 31, mark: None, only_local: true, table: MAIN_TABLE },
-    RoutingRule { priority: 40, mark: None, only_local: false, table: BLACKHOLE_TABLE },
+    RoutingRule {
+        priority: 10,
+        mark: Some(ALLOWED_MARK),
+        is_local_origin_only: false,
+        table: LOCAL_TABLE,
+    },
+    RoutingRule { priority: 11, mark: None, is_local_origin_only: true, table: LOCAL_TABLE },
+    RoutingRule {
+        priority: 20,
+        mark: Some(ALLOWED_MARK),
+        is_local_origin_only: false,
+        table: ROUTE_TABLE,
+    },
+    RoutingRule { priority: 21, mark: None, is_local_origin_only: true, table: ROUTE_TABLE },
+    RoutingRule {
+        priority: 30,
+        mark: Some(REFUSED_MARK),
+        is_local_origin_only: false,
+        table: MAIN_TABLE,
+    },
+    RoutingRule { priority: 31, mark: None, is_local_origin_only: true, table: MAIN_TABLE },
+    RoutingRule { priority: 40, mark: None, is_local_origin_only: false, table: BLACKHOLE_TABLE },
 ];
 
 /// The addresses of both ends of the uplink, the veth pair between the router and the host.
@@ -112,23 +128,23 @@ impl RouterNetns {
     /// Opens the namespace pinned to `path`, or creates it.
     pub async fn open(path: &Path) -> Result<Self, RouterError> {
         if let Some(dir) = path.parent() {
-            tokio::fs::create_dir_all(dir).await.map_err(at_step("creating its directory"))?;
+            tokio::fs::create_dir_all(dir).await.map_err(setup_error("creating its directory"))?;
         }
-        let existing = netns::open(path).await.map_err(at_step("entering its namespace"))?;
+        let existing = netns::open(path).await.map_err(setup_error("entering its namespace"))?;
         let namespace = match existing {
             Some(namespace) => namespace,
             None => {
-                netns::release(path).map_err(at_step("removing a stale namespace file"))?;
-                netns::create(path, SYSCTLS).await.map_err(at_step("creating its namespace"))?
+                netns::unpin(path).map_err(setup_error("removing a stale namespace file"))?;
+                netns::create(path, SYSCTLS).await.map_err(setup_error("creating its namespace"))?
             }
         };
         let (changes, generation) = netns::run_in(namespace.netns.as_fd(), || {
             Ok((ChangeSubscription::subscribe()?, GenerationReader::open()?))
         })
         .await
-        .map_err(at_step("subscribing to changes"))?;
+        .map_err(setup_error("subscribing to changes"))?;
         let (netns, netlink) = (namespace.netns, namespace.netlink);
-        Ok(RouterNetns { netns, netlink, changes, generation, own_changes: AtomicU32::new(0) })
+        Ok(RouterNetns { netns, netlink, changes, generation, own_change_count: AtomicU32::new(0) })
     }
 
     /// Sets the gateway address, the policy routing rules and the unreachable default route.
@@ -140,11 +156,11 @@ impl RouterNetns {
     pub async fn configure_ipv6(&self, prefix: Ipv6Prefix, tunnel: u32) -> Result<(), RouterError> {
         let write = || IPV6_SYSCTLS.iter().try_for_each(Sysctl::write);
         let result = netns::run_in(self.netns.as_fd(), write).await;
-        result.map_err(at_step("enabling IPv6"))?;
-        let netlink = self.netlink.ipv6(prefix);
+        result.map_err(setup_error("enabling IPv6"))?;
+        let netlink = self.netlink.with_ipv6_prefix(prefix);
         configure_policy_routing(&netlink).await?;
         let result = netlink.set_permanent_neighbour(tunnel, TUNNEL_NEIGHBOUR, TUNNEL_MAC).await;
-        result.map_err(at_step("adding the tunnel's IPv6 neighbour"))
+        result.map_err(setup_error("adding the tunnel's IPv6 neighbour"))
     }
 
     /// Creates the VXLAN device if necessary, and sets its MTU. Its UDP socket is in the namespace of `host`.
@@ -154,13 +170,13 @@ impl RouterNetns {
         port: u16,
         mtu: u32,
     ) -> Result<Link, RouterError> {
-        let step = || at_step("creating the tunnel");
+        let step = || setup_error("creating the tunnel");
         if let Some(existing) = self.netlink.link(TUNNEL_DEVICE).await.map_err(step())? {
             if existing.mtu != mtu {
                 self.netlink
                     .set_mtu(existing.index, mtu)
                     .await
-                    .map_err(at_step("setting the tunnel MTU"))?;
+                    .map_err(setup_error("setting the tunnel MTU"))?;
             }
             return Ok(existing);
         }
@@ -171,9 +187,9 @@ impl RouterNetns {
     /// Brings the tunnel up. A single neighbour entry stands for all peers: each route selects its peer, and peers
     /// accept frames for any MAC address.
     pub async fn bring_tunnel_up(&self, tunnel: &Link) -> Result<(), RouterError> {
-        let step = || at_step("bringing the tunnel up");
+        let step = || setup_error("bringing the tunnel up");
         if !tunnel.is_up {
-            self.netlink.set_up(tunnel.index).await.map_err(step())?;
+            self.netlink.set_link_up(tunnel.index).await.map_err(step())?;
         }
         let result =
             self.netlink.set_permanent_neighbour(tunnel.index, TUNNEL_NEIGHBOUR, TUNNEL_MAC).await;
@@ -188,7 +204,7 @@ impl RouterNetns {
         wireguard_go_name: &str,
         mtu: u32,
     ) -> Result<Link, RouterError> {
-        let step = || at_step("creating the encrypted tunnel");
+        let step = || setup_error("creating the encrypted tunnel");
         let link = match self.netlink.link(WIREGUARD_DEVICE).await.map_err(step())? {
             Some(existing) => existing,
             None => {
@@ -206,7 +222,7 @@ impl RouterNetns {
         };
         if link.mtu != mtu {
             let result = self.netlink.set_mtu(link.index, mtu).await;
-            result.map_err(at_step("setting the encrypted tunnel's MTU"))?;
+            result.map_err(setup_error("setting the encrypted tunnel's MTU"))?;
         }
         Ok(link)
     }
@@ -233,7 +249,7 @@ impl RouterNetns {
         addresses: UplinkAddresses,
         mtu: u32,
     ) -> Result<Link, RouterError> {
-        let step = || at_step("creating the uplink");
+        let step = || setup_error("creating the uplink");
         let host_end = match host.link(device).await.map_err(step())? {
             Some(host_end) if self.netlink.link(UPLINK_DEVICE).await.map_err(step())?.is_some() => {
                 host_end
@@ -263,7 +279,7 @@ impl RouterNetns {
             (&self.netlink, router_end.index, addresses.router, 32, addresses.host),
         ] {
             netlink.add_address(index, local_ip, prefix_len).await.map_err(step())?;
-            netlink.set_up(index).await.map_err(step())?;
+            netlink.set_link_up(index).await.map_err(step())?;
             netlink
                 .set_permanent_neighbour(index, peer_ip, mac_for_ip(peer_ip))
                 .await
@@ -274,13 +290,13 @@ impl RouterNetns {
     }
 
     async fn require_link(&self, device: &str) -> Result<Link, RouterError> {
-        let link = self.netlink.link(device).await.map_err(at_step("finding its devices"))?;
-        link.ok_or_else(|| at_step("finding its devices")(io::ErrorKind::NotFound.into()))
+        let link = self.netlink.link(device).await.map_err(setup_error("finding its devices"))?;
+        link.ok_or_else(|| setup_error("finding its devices")(io::ErrorKind::NotFound.into()))
     }
 
     /// Loads rules into the namespace. Returns the expected ruleset generation, which excludes concurrent external
     /// changes.
-    pub async fn load(&self, text: String) -> Result<u32, RouterError> {
+    pub async fn load_rules(&self, text: String) -> Result<u32, RouterError> {
         // Skip an empty load: a concurrent change by another program would be attributed to it.
         if text.is_empty() {
             return self.generation();
@@ -293,25 +309,25 @@ impl RouterNetns {
         let before = self.generation()?;
         let loaded = netns::run_in(self.netns.as_fd(), run).await;
         loaded
-            .map_err(at_step("entering its namespace"))?
+            .map_err(setup_error("entering its namespace"))?
             .map_err(|source| RouterError::Firewall { namespace: "router", source })?;
         let now = self.generation()?;
         // A load advances the generation by at most one. Any further increase was caused by another program.
         let increment = u32::from(now != before);
-        self.own_changes.fetch_add(increment, Ordering::Relaxed);
+        self.own_change_count.fetch_add(increment, Ordering::Relaxed);
         Ok(before.wrapping_add(increment))
     }
 
     fn generation(&self) -> Result<u32, RouterError> {
-        self.generation.current().map_err(at_step("reading the ruleset generation"))
+        self.generation.current().map_err(setup_error("reading the ruleset generation"))
     }
 
     /// Applies set element changes in one transaction. Returns the expected ruleset generation.
     pub async fn apply_batch(&self, batch: ElementBatch) -> Result<u32, RouterError> {
         let Some(transaction) = batch.to_transaction() else {
-            return self.load(batch.to_string()).await;
+            return self.load_rules(batch.to_string()).await;
         };
-        self.commit(transaction).await.map_err(at_step("updating set elements"))
+        self.commit(transaction).await.map_err(setup_error("updating set elements"))
     }
 
     /// Commits a transaction. Returns the expected ruleset generation, which excludes concurrent external changes.
@@ -319,13 +335,13 @@ impl RouterNetns {
         let before = self.generation.current()?;
         netns::run_in(self.netns.as_fd(), move || transaction.commit()).await?;
         let increment = u32::from(self.generation.current()? != before);
-        self.own_changes.fetch_add(increment, Ordering::Relaxed);
+        self.own_change_count.fetch_add(increment, Ordering::Relaxed);
         Ok(before.wrapping_add(increment))
     }
 
     /// Pins the namespace again if its file was removed.
     pub fn ensure_pinned(&self, path: &Path) -> Result<(), RouterError> {
-        let step = || at_step("pinning its namespace");
+        let step = || setup_error("pinning its namespace");
         if !netns::is_pinned(self.netns.as_fd(), path).map_err(step())? {
             tracing::warn!(path = %path.display(), "the router's namespace file was removed; recreating it");
             netns::pin(self.netns.as_fd(), path).map_err(step())?;
@@ -336,15 +352,15 @@ impl RouterNetns {
 
 async fn configure_policy_routing(netlink: &Netlink) -> Result<(), RouterError> {
     let added = netlink.add_address(LOOPBACK_INDEX, GATEWAY, 32).await;
-    added.map_err(at_step("setting its address"))?;
-    netlink.set_up(LOOPBACK_INDEX).await.map_err(at_step("bringing its loopback up"))?;
+    added.map_err(setup_error("setting its address"))?;
+    netlink.set_link_up(LOOPBACK_INDEX).await.map_err(setup_error("bringing its loopback up"))?;
     let unreachable_route = NextHop::default();
     let result =
         netlink.replace_route(MAIN_TABLE, (Ipv4Addr::UNSPECIFIED, 0), &unreachable_route).await;
-    result.map_err(at_step("adding the unreachable default route"))?;
+    result.map_err(setup_error("adding the unreachable default route"))?;
     let result = netlink.set_local_default_route(TRANSPARENT_TABLE).await;
-    result.map_err(at_step("adding the route for transparent sockets"))?;
+    result.map_err(setup_error("adding the route for transparent sockets"))?;
     let result = netlink.set_blackhole_default_route(BLACKHOLE_TABLE).await;
-    result.map_err(at_step("adding the blackhole route"))?;
-    netlink.set_rules(&POLICY_RULES).await.map_err(at_step("setting its routing rules"))
+    result.map_err(setup_error("adding the blackhole route"))?;
+    netlink.set_rules(&POLICY_RULES).await.map_err(setup_error("setting its routing rules"))
 }

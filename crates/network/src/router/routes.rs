@@ -12,9 +12,9 @@ use crate::kernel::netlink::{Ipv4Cidr, NextHop};
 pub struct RouterDevices {
     pub tunnel: u32,
     /// The host's advertised address, if a local interface has it. Peers accept tunnel packets only from this address.
-    pub local_addr: Option<IpAddr>,
+    pub tunnel_source: Option<IpAddr>,
     /// The WireGuard device. While it is unavailable, encrypted blocks are unreachable.
-    pub encrypted: Option<u32>,
+    pub wireguard_index: Option<u32>,
     pub uplink: u32,
     /// The direct path's device, and the hosts that are reachable through it.
     pub direct: Option<(u32, BTreeSet<Ipv4Addr>)>,
@@ -23,7 +23,7 @@ pub struct RouterDevices {
 }
 
 impl RouterDevices {
-    fn direct_to(&self, host: IpAddr) -> Option<(u32, Ipv4Addr)> {
+    fn direct_next_hop(&self, host: IpAddr) -> Option<(u32, Ipv4Addr)> {
         let (Some((device, reachable)), IpAddr::V4(host)) = (&self.direct, host) else {
             return None;
         };
@@ -51,21 +51,21 @@ pub fn router_routes(
     let local_mtu = desired.local_node().map_or(u32::MAX, |local| local.mtu);
     for (node, block, tunnel_kind) in desired.remote_blocks() {
         let mtu = |overhead: [u32; 2]| {
-            let overhead = overhead[usize::from(node.underlay.is_ipv6())];
+            let overhead = overhead[usize::from(node.underlay_ip.is_ipv6())];
             Some(local_mtu.min(node.mtu).saturating_sub(overhead))
         };
-        let next_hop = match (tunnel_kind, devices.encrypted) {
-            (TunnelKind::Unencrypted, _) => match devices.direct_to(node.underlay) {
+        let next_hop = match (tunnel_kind, devices.wireguard_index) {
+            (TunnelKind::Unencrypted, _) => match devices.direct_next_hop(node.underlay_ip) {
                 // The tunnel's MTU applies here too, so that connections can fall back to the tunnel at any time.
                 Some((device, host)) => {
                     NextHop { gateway: Some(host), mtu: mtu(TUNNEL_OVERHEAD), ..via(device) }
                 }
                 None => NextHop {
                     gateway: Some(TUNNEL_NEIGHBOUR),
-                    peer: Some(node.underlay),
+                    tunnel_peer: Some(node.underlay_ip),
                     tunnel_source: devices
-                        .local_addr
-                        .filter(|local| local.is_ipv4() == node.underlay.is_ipv4()),
+                        .tunnel_source
+                        .filter(|local| local.is_ipv4() == node.underlay_ip.is_ipv4()),
                     mtu: mtu(TUNNEL_OVERHEAD),
                     ..via(devices.tunnel)
                 },
@@ -124,14 +124,19 @@ mod tests {
         let desired = sample::desired_state();
         let veths = [("a", 7), ("b", 8)].map(|(id, index)| (id.to_owned(), index)).into();
         let local_addr = Some([192, 0, 2, 1].into());
-        let devices =
-            RouterDevices { tunnel: 2, local_addr, uplink: 3, veths, ..RouterDevices::default() };
+        let devices = RouterDevices {
+            tunnel: 2,
+            tunnel_source: local_addr,
+            uplink: 3,
+            veths,
+            ..RouterDevices::default()
+        };
         let routes = router_routes(&desired, &devices, Some([169, 254, 2, 1].into()));
         let route_to = |ip: [u8; 4], prefix_len| &routes[&(ip.into(), prefix_len)];
         assert_eq!(route_to([10, 1, 0, 2], 32).device, Some(7));
         assert_eq!(route_to([10, 2, 0, 3], 32).device, Some(8));
         let block = route_to([10, 1, 0, 16], 28);
-        assert_eq!((block.mtu, block.peer), (Some(1450), Some([192, 0, 2, 2].into())));
+        assert_eq!((block.mtu, block.tunnel_peer), (Some(1450), Some([192, 0, 2, 2].into())));
         assert_eq!(block.tunnel_source, local_addr, "peers accept only this source address");
         assert_eq!(route_to([10, 1, 0, 0], 24).device, None);
         assert_eq!(route_to([0, 0, 0, 0], 0).device, Some(3));
@@ -144,9 +149,11 @@ mod tests {
         let mut desired = sample::desired_state();
         let peer = desired.nodes.get_mut("n2").unwrap();
         peer.mtu = 1280;
-        peer.underlay = "2001:db8::2".parse().unwrap();
-        let devices =
-            RouterDevices { local_addr: Some([192, 0, 2, 1].into()), ..RouterDevices::default() };
+        peer.underlay_ip = "2001:db8::2".parse().unwrap();
+        let devices = RouterDevices {
+            tunnel_source: Some([192, 0, 2, 1].into()),
+            ..RouterDevices::default()
+        };
         let routes = router_routes(&desired, &devices, Some([169, 254, 2, 1].into()));
         let route = &routes[&([10, 1, 0, 16].into(), 28)];
         assert_eq!(
@@ -164,7 +171,7 @@ mod tests {
         let devices = RouterDevices { direct, ..RouterDevices::default() };
         let routes = router_routes(&desired, &devices, None);
         let route = &routes[&([10, 1, 0, 16].into(), 28)];
-        assert_eq!((route.device, route.gateway, route.peer), (Some(9), Some(host), None));
+        assert_eq!((route.device, route.gateway, route.tunnel_peer), (Some(9), Some(host), None));
         assert_eq!(route.mtu, Some(1450));
     }
 
@@ -174,14 +181,14 @@ mod tests {
         desired.networks.get_mut("1").unwrap().encrypted = true;
         let block = ([10, 1, 0, 16].into(), 28);
         let mut devices =
-            RouterDevices { tunnel: 2, encrypted: Some(4), ..RouterDevices::default() };
+            RouterDevices { tunnel: 2, wireguard_index: Some(4), ..RouterDevices::default() };
         let routes = router_routes(&desired, &devices, Some([169, 254, 2, 1].into()));
         let route = &routes[&block];
         assert_eq!(
-            (route.device, route.gateway, route.peer, route.mtu),
+            (route.device, route.gateway, route.tunnel_peer, route.mtu),
             (Some(4), None, None, Some(1440))
         );
-        devices.encrypted = None;
+        devices.wireguard_index = None;
         assert_eq!(
             router_routes(&desired, &devices, Some([169, 254, 2, 1].into()))[&block],
             NextHop::default()

@@ -1,8 +1,10 @@
 //! The router's nftables ruleset. The rules are static; only the elements of its sets change.
 //!
 //! The policy is default deny: only packets that the rules mark are routed. Without the ruleset nothing passes, and
-//! `nft list ruleset` shows everything that is allowed. Forbidden TCP connections are also reset. Otherwise the client
-//! would notice the missing route only a second later, because its socket is busy when the first error arrives.
+//! `nft list ruleset` shows everything that is allowed.
+//!
+//! Forbidden TCP connections also get a reset. With only an ICMP error, the client would fail a second later, at its
+//! next SYN, because its socket is still busy sending when the first error arrives.
 //!
 //! IPv6 uses the same rules with different keywords, so both families behave identically.
 //!
@@ -41,8 +43,9 @@ pub const SETS: [(&str, &str); 9] = [
     ("cl_self", "type ipv4_addr . ipv4_addr"),
 ];
 
-/// Conntrack mark for accepted connections through a virtual IP to another node. Their later packets skip most rules,
-/// because the owner of an address is the only checked property that can change.
+/// Conntrack mark for accepted connections through a virtual IP to another node. Later packets of such a connection
+/// skip most rules. Only the ownership of their addresses is checked again, because nothing else that the rules check
+/// can change.
 const SERVICE_CT_MARK: u32 = 1;
 
 /// Key of a service's first bucket in a load balancing map. Bucket numbers are briefly stored as packet marks, so they
@@ -96,7 +99,7 @@ add rule {ip} {NFT_TABLE} cl_allowed meta mark set {ALLOWED_MARK}
 /// packet. Packets of local tasks continue in `cl_own`, and then in `cl_asked` if they are for the router itself.
 /// Packets of other nodes continue in `cl_known`. `cl_segments` clamps the TCP MSS, and `cl_sources` applies SNAT.
 fn family_table(family: IpFamily) -> String {
-    let (ip, gateway) = (family.nft_keyword(), family.ip(GATEWAY));
+    let (ip, gateway) = (family.nft_keyword(), family.to_kernel_ip(GATEWAY));
     let (address_type, icmp) = match family {
         IpFamily::Ipv4 => ("ipv4_addr", "icmp"),
         IpFamily::Ipv6(_) => ("ipv6_addr", "icmpv6"),

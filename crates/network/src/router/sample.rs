@@ -11,10 +11,10 @@ pub fn subnet(cidr: &str) -> Subnet {
 
 pub fn desired_state() -> DesiredRouterState {
     let node = |last_octet: u8, blocks: &[&str]| RouterNode {
-        underlay: Ipv4Addr::new(192, 0, 2, last_octet).into(),
+        underlay_ip: Ipv4Addr::new(192, 0, 2, last_octet).into(),
         mtu: 1500,
         blocks: blocks.iter().map(|cidr| subnet(cidr)).collect(),
-        key: Some(format!("{last_octet:064}").parse().unwrap()),
+        public_key: Some(format!("{last_octet:064}").parse().unwrap()),
     };
     let network = |name: &str, cidr: &str, internal| RouterNetwork {
         name: name.to_owned(),
@@ -42,7 +42,7 @@ pub fn desired_state() -> DesiredRouterState {
             ("2".to_owned(), network("back", "10.2.0.0/24", true)),
         ]
         .into(),
-        pool: Vec::new(),
+        address_pool: Vec::new(),
         tasks: [
             task("a", &[("1", [10, 1, 0, 2])]),
             task("b", &[("2", [10, 2, 0, 3]), ("1", [10, 1, 0, 3])]),

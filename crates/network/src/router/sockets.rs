@@ -65,7 +65,7 @@ impl RouterSockets {
     ) -> io::Result<TcpStream> {
         if let Some(client) = client {
             let result = async {
-                let socket = self.socket(Type::STREAM, Some(client)).await?;
+                let socket = self.open_socket(Type::STREAM, Some(client)).await?;
                 TcpSocket::from_std_stream(socket.into()).connect(to).await
             };
             match result.await {
@@ -82,7 +82,7 @@ impl RouterSockets {
 
     /// Opens an unconnected IPv4 TCP socket in the router.
     pub(crate) async fn tcp_socket(&self) -> io::Result<TcpSocket> {
-        Ok(TcpSocket::from_std_stream(self.socket(Type::STREAM, None).await?.into()))
+        Ok(TcpSocket::from_std_stream(self.open_socket(Type::STREAM, None).await?.into()))
     }
 
     /// Opens a connected UDP socket, choosing the source address as [`RouterSockets::connect`] does.
@@ -91,9 +91,9 @@ impl RouterSockets {
         client: Option<SocketAddrV4>,
         to: SocketAddr,
     ) -> io::Result<UdpSocket> {
-        let socket = match self.socket(Type::DGRAM, client).await {
+        let socket = match self.open_socket(Type::DGRAM, client).await {
             Err(error) if client.is_some() && is_address_unavailable(&error) => {
-                self.socket(Type::DGRAM, None).await?
+                self.open_socket(Type::DGRAM, None).await?
             }
             result => result?,
         };
@@ -102,7 +102,7 @@ impl RouterSockets {
         Ok(socket)
     }
 
-    async fn socket(&self, kind: Type, client: Option<SocketAddrV4>) -> io::Result<Socket> {
+    async fn open_socket(&self, kind: Type, client: Option<SocketAddrV4>) -> io::Result<Socket> {
         let thread_gone = || io::Error::other("the router's socket thread exited");
         let (sender, socket) = oneshot::channel();
         self.0.requests.send((kind, client, sender)).map_err(|_| thread_gone())?;

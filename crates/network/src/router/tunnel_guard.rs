@@ -16,7 +16,8 @@ pub fn table(name: &str) -> NftTableId {
 
 pub fn rules(table: &NftTableId, port: u16, desired: &DesiredRouterState) -> String {
     let elements_clause = |is_v6: bool| {
-        let members = desired.peers().map(|node| node.underlay).filter(|ip| ip.is_ipv6() == is_v6);
+        let members =
+            desired.peers().map(|node| node.underlay_ip).filter(|ip| ip.is_ipv6() == is_v6);
         let members: std::collections::BTreeSet<IpAddr> = members.collect();
         let members: Vec<String> = members.iter().map(IpAddr::to_string).collect();
         if members.is_empty() {

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 
 use super::desired_state::{DesiredRouterState, RouterTask};
-use super::error::{RouterError, at_task_step};
+use super::error::{RouterError, task_error};
 use super::router_netns::RouterNetns;
 use super::{DOCKER_RESOLVER, GATEWAY, GATEWAY_MAC, VETH_PREFIX, routes, task_mac, veth_name};
 use crate::Ipv6Prefix;
@@ -76,7 +76,7 @@ pub async fn remove_stale(
 }
 
 /// Creates the task's veth pair if necessary, and configures the task's end. Returns the index of the router's end.
-pub async fn connect(
+pub async fn connect_task(
     router: &RouterNetns,
     id: &str,
     task: &RouterTask,
@@ -84,14 +84,15 @@ pub async fn connect(
     existing: Option<&Link>,
     mtu: u32,
 ) -> Result<u32, RouterError> {
-    let step = |step| at_task_step(id, step);
+    let step = |step| task_error(id, step);
     let container = netns::open(&task.netns).await.map_err(step("entering its namespace"))?;
     let container = container
         .ok_or_else(|| step("entering its namespace")(std::io::ErrorKind::NotFound.into()))?;
     let name = veth_name(id);
     let task_end = container.netlink.link(CONTAINER_DEVICE).await;
     let task_end = task_end.map_err(step("finding its device"))?;
-    // The DNS route is added to a new pair only, so a running task keeps its initial setup.
+    // The route to Docker's DNS address is added only to a new veth pair, so that a running task keeps its initial
+    // setup.
     let is_new = existing.is_none() || task_end.is_none();
     let router_end = match (existing, &task_end) {
         (Some(router_end), Some(task_end)) => {
@@ -134,19 +135,20 @@ pub async fn connect(
         let result = route_docker_dns(&container.netlink, task_end, config).await;
         result.map_err(step("adding the route to the resolver"))?;
     }
-    router.netlink.set_up(router_end).await.map_err(step("bringing its veth up"))?;
+    router.netlink.set_link_up(router_end).await.map_err(step("bringing its veth up"))?;
     container.netlink.wait_for_carrier(task_end).await.map_err(step("bringing its veth up"))?;
     add_neighbours(&router.netlink, router_end, id, config)
         .await
         .map_err(step("adding neighbour entries"))?;
     if let Some((prefix, config)) = &config.ipv6 {
-        let step = |step| at_task_step(id, step);
+        let step = |step| task_error(id, step);
         let write = || IPV6_SYSCTLS.iter().try_for_each(Sysctl::write);
         let result = netns::run_in(container.netns.as_fd(), write).await;
         result.map_err(step("enabling IPv6"))?;
-        let result = configure_task_end(&container.netlink.ipv6(*prefix), config).await;
+        let result = configure_task_end(&container.netlink.with_ipv6_prefix(*prefix), config).await;
         result.map_err(step("setting its IPv6 addresses and routes"))?;
-        let result = add_neighbours(&router.netlink.ipv6(*prefix), router_end, id, config).await;
+        let result =
+            add_neighbours(&router.netlink.with_ipv6_prefix(*prefix), router_end, id, config).await;
         result.map_err(step("adding IPv6 neighbour entries"))?;
     }
     Ok(router_end)
@@ -188,7 +190,7 @@ async fn configure_task_end(netlink: &Netlink, config: &TaskNetConfig) -> std::i
         netlink.add_address(device, *address, 32).await?;
     }
     for index in [LOOPBACK_INDEX, device] {
-        netlink.set_up(index).await?;
+        netlink.set_link_up(index).await?;
     }
     netlink.set_permanent_neighbour(device, GATEWAY, GATEWAY_MAC).await?;
     let current_routes = netlink.table_routes(MAIN_TABLE).await?;

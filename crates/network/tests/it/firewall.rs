@@ -239,13 +239,13 @@ fn published_port_without_listener_is_reported() {
         serve_client_ip(&fixture.container, PORT).await;
         let local = BridgeAttachment { ip: Ipv4Addr::LOCALHOST, ..fixture.container.clone() };
         serve_client_ip(&local, 5432).await;
-        let listeners = fixture.bridge.listeners("a").await.unwrap().unwrap();
-        assert_eq!(listeners.unreachable(&[PORT]), []);
-        let no_listener = listeners.unreachable(&[80])[0].to_string();
+        let listeners = fixture.bridge.listening_ports("a").await.unwrap().unwrap();
+        assert_eq!(listeners.find_unreachable(&[PORT]), []);
+        let no_listener = listeners.find_unreachable(&[80])[0].to_string();
         assert!(no_listener.ends_with("(its programs listen on 8080)"), "{no_listener}");
-        let loopback_only = listeners.unreachable(&[5432])[0].to_string();
+        let loopback_only = listeners.find_unreachable(&[5432])[0].to_string();
         assert!(loopback_only.contains("127.0.0.1 only"), "{loopback_only}");
-        assert_eq!(fixture.bridge.listeners("b").await.unwrap(), None);
+        assert_eq!(fixture.bridge.listening_ports("b").await.unwrap(), None);
     });
 }
 
@@ -269,7 +269,7 @@ async fn run_suggested_commands(fixture: &BridgeFixture, firewall: &TestFirewall
 #[test]
 fn egress_works_with_recorded_ufw_rules() {
     on_test_host(|dir| async move {
-        let firewall = TestFirewall::recorded(FirewallKind::Ufw);
+        let firewall = TestFirewall::load_recorded(FirewallKind::Ufw);
         let fixture = BridgeFixture::new(&dir, "true").await;
         assert!(fixture.has_egress().await);
         let notices = fixture.notices();
@@ -281,7 +281,7 @@ fn egress_works_with_recorded_ufw_rules() {
 #[test]
 fn egress_works_with_recorded_firewalld_rules_after_command() {
     on_test_host(|dir| async move {
-        let firewall = TestFirewall::recorded(FirewallKind::Firewalld);
+        let firewall = TestFirewall::load_recorded(FirewallKind::Firewalld);
         let fixture = BridgeFixture::new(&dir, "true").await;
         // No daemon is running, so the worker's own call to firewalld fails.
         assert!(!fixture.has_egress().await);
@@ -292,7 +292,7 @@ fn egress_works_with_recorded_firewalld_rules_after_command() {
 #[test]
 fn ufw_user_forward_drop_rule_stays_effective() {
     on_test_host(|dir| async move {
-        let _firewall = TestFirewall::recorded(FirewallKind::Ufw);
+        let _firewall = TestFirewall::load_recorded(FirewallKind::Ufw);
         let fixture = BridgeFixture::new(&dir, "true").await;
         assert!(fixture.has_egress().await);
         sh("iptables-nft -A ufw-user-forward -o wire2 -j DROP");
@@ -311,7 +311,7 @@ fn ufw_user_forward_drop_rule_stays_effective() {
 #[test]
 fn egress_survives_real_ufw_reload() {
     on_test_host(|dir| async move {
-        let Some(ufw) = TestFirewall::real(FirewallKind::Ufw, &dir) else { return };
+        let Some(ufw) = TestFirewall::start_real(FirewallKind::Ufw, &dir) else { return };
         let fixture = BridgeFixture::new(&dir, "true").await;
         assert!(fixture.has_egress().await);
         run_suggested_commands(&fixture, &ufw).await;
@@ -326,7 +326,9 @@ fn egress_survives_real_ufw_reload() {
 #[test]
 fn egress_survives_real_firewalld_reload() {
     on_test_host(|dir| async move {
-        let Some(_firewalld) = TestFirewall::real(FirewallKind::Firewalld, &dir) else { return };
+        let Some(_firewalld) = TestFirewall::start_real(FirewallKind::Firewalld, &dir) else {
+            return;
+        };
         let fixture = BridgeFixture::new(&dir, "true").await;
         assert_eq!(fixture.notices(), []);
         assert!(fixture.has_egress().await);

@@ -53,7 +53,7 @@ const RECORDED_COMMANDS: [(&str, &str); 9] = [
 
 impl TestFirewall {
     /// Loads only the recorded rules. Calls to `ufw` or `firewall-cmd` find no running firewall.
-    pub fn recorded(kind: FirewallKind) -> Self {
+    pub fn load_recorded(kind: FirewallKind) -> Self {
         let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/firewalls");
         hide_host_sockets();
         sh(&match kind {
@@ -64,14 +64,14 @@ impl TestFirewall {
     }
 
     /// Runs a command that loads an administrator's custom rules.
-    pub fn custom(rules: &str) -> Self {
+    pub fn load_custom(rules: &str) -> Self {
         sh(rules);
         TestFirewall { is_real: true, _daemons: Vec::new() }
     }
 
     /// Starts the real firewall with its defaults, using copies of its files in `dir`. Returns `None` if it is not
     /// installed.
-    pub fn real(kind: FirewallKind, dir: &Path) -> Option<Self> {
+    pub fn start_real(kind: FirewallKind, dir: &Path) -> Option<Self> {
         let (program, files) = match kind {
             FirewallKind::Ufw => ("ufw", &["/etc/ufw", "/etc/default/ufw"][..]),
             FirewallKind::Firewalld => ("firewalld", &["/etc/firewalld"][..]),

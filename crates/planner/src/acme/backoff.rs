@@ -27,7 +27,7 @@ pub fn failed_order(
     retry_after_ms: Option<u64>,
     now_ms: u64,
 ) -> FailedOrder {
-    let settings = digest_settings(&state.ingress_settings().acme);
+    let settings = hash_acme_settings(&state.ingress_settings().acme);
     let issuance = state.certificates().issuance(host);
     let previous = issuance
         .and_then(|prior| prior.failure.as_ref())
@@ -59,7 +59,7 @@ pub fn failed_order(
 }
 
 /// Returns the time of the next attempt, or 0 if no order has failed with these settings. A failure that is dated in
-/// the future is ignored, because its clock was wrong.
+/// the future is ignored, because the leader that recorded it had a wrong clock.
 pub(super) fn retry_at_ms(issuance: &IssuanceState, settings_digest: u64, now_ms: u64) -> u64 {
     let applies = |failed: &&FailedOrder| {
         failed.settings == settings_digest && failed.at_ms <= now_ms + MINUTE_MS
@@ -73,7 +73,7 @@ pub(super) fn next_dns_check_ms(since_ms: u64, after_ms: u64) -> u64 {
     after_ms + DNS_CHECK_INTERVAL_MS - after_ms.saturating_sub(since_ms) % DNS_CHECK_INTERVAL_MS
 }
 
-pub(super) fn digest_settings(acme: &AcmeSettings) -> u64 {
+pub(super) fn hash_acme_settings(acme: &AcmeSettings) -> u64 {
     let AcmeSettings { directory: _, email, profile, ca_pem, binding } = acme;
     let binding = binding
         .iter()

@@ -36,7 +36,9 @@ pub fn issuer(state: &State, route: &Route) -> CertificateIssuer {
     };
     match route.effective_tls() {
         RouteTls::Off => CertificateIssuer::NotNeeded,
-        _ if state.certificates().uploaded_for(host).is_some() => CertificateIssuer::NotNeeded,
+        _ if state.certificates().uploaded_certificate(host).is_some() => {
+            CertificateIssuer::NotNeeded
+        }
         RouteTls::Internal => CertificateIssuer::Internal,
         RouteTls::Auto if host.starts_with('*') => {
             CertificateIssuer::Impossible(IssuanceObstacle::Wildcard)

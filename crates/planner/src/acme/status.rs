@@ -31,7 +31,7 @@ pub fn status(state: &State, route: &Route, now_ms: u64) -> RouteCertificateStat
         return RouteCertificateStatus::default();
     }
     let host = &route.host;
-    let serving = state.certificates().served_for(host);
+    let serving = state.certificates().served_certificate(host);
     let problem = issuance_problem(state, route, now_ms).or_else(|| {
         let pending = state.certificates().revocations_of(host);
         let reason = pending.iter().find_map(|revocation| revocation.problem.as_ref())?;
@@ -45,7 +45,7 @@ pub fn status(state: &State, route: &Route, now_ms: u64) -> RouteCertificateStat
 
 fn issuance_problem(state: &State, route: &Route, now_ms: u64) -> Option<String> {
     let host = &route.host;
-    let serving = state.certificates().served_for(host);
+    let serving = state.certificates().served_certificate(host);
     match issuer(state, route) {
         CertificateIssuer::NotNeeded => serving.filter(|(_, certificate)| expires_soon(certificate, now_ms)).map(|(name, certificate)| {
             let expiry = describe_expiry(certificate, now_ms);
@@ -77,16 +77,19 @@ fn order_problem(state: &State, host: &str, now_ms: u64) -> Option<String> {
     let issuance = state.certificates().issuance(host)?;
     if let Some(dns) = &issuance.dns {
         let wait_ms = backoff::next_dns_check_ms(dns.since_ms, now_ms) - now_ms;
-        let wait = duration::rounded(wait_ms.next_multiple_of(1000));
+        let wait = duration::format_rounded(wait_ms.next_multiple_of(1000));
         return Some(format!("{}; next look-up in {wait}", dns.problem));
     }
-    let settings_digest = backoff::digest_settings(&state.ingress_settings().acme);
+    let settings_digest = backoff::hash_acme_settings(&state.ingress_settings().acme);
     let problem =
         &issuance.failure.as_ref().filter(|failure| failure.settings == settings_digest)?.problem;
     Some(match backoff::retry_at_ms(issuance, settings_digest, now_ms).saturating_sub(now_ms) {
         0 => format!("{problem}; trying again"),
         wait_ms => {
-            format!("{problem}; next try in {}", duration::rounded(wait_ms.next_multiple_of(1000)))
+            format!(
+                "{problem}; next try in {}",
+                duration::format_rounded(wait_ms.next_multiple_of(1000))
+            )
         }
     })
 }
@@ -126,14 +129,16 @@ fn certificate_warnings(state: &State, now_ms: u64) -> Vec<ClusterWarning> {
     let has_serving_node = serving_nodes(state).next().is_some();
     let mut by_expiry = BTreeMap::new();
     for (route, service) in state.routes().filter(|(route, _)| route.is_https()) {
-        let serving = state.certificates().served_for(&route.host);
+        let serving = state.certificates().served_certificate(&route.host);
         let expiring = serving.filter(|(_, certificate)| expires_soon(certificate, now_ms));
         let advice = match expiring {
-            // A removed upload may still serve, but then the user needs to know why the order fails.
+            // This advice is only for hosts that rely on an upload. If the upload was removed but is still served, the
+            // user needs to know why the ACME order fails instead.
             Some((name, _)) if issuer(state, route) == CertificateIssuer::NotNeeded => {
                 format!("upload a new one with `clusterctl route cert '{name}'`")
             }
-            // The alert about the workers covers all hosts that wait for one, but it does not resolve an open warning.
+            // While no worker serves routes, the alert about the workers covers all hosts, so no new warning is raised.
+            // A warning that is already open is kept, because it would otherwise be reported as resolved.
             None if !has_serving_node => {
                 let alerts = &state.monitoring().alerts;
                 let open = alerts.open_warning(WarningKind::CertificateUnavailable, &route.host);
@@ -193,7 +198,9 @@ fn expires_soon(certificate: &TlsCertificate, now_ms: u64) -> bool {
 
 fn describe_expiry(certificate: &TlsCertificate, now_ms: u64) -> String {
     match certificate.not_after_ms.checked_sub(now_ms) {
-        Some(left_ms) => format!("expires in {}", duration::rounded(left_ms)),
-        None => format!("expired {} ago", duration::rounded(now_ms - certificate.not_after_ms)),
+        Some(left_ms) => format!("expires in {}", duration::format_rounded(left_ms)),
+        None => {
+            format!("expired {} ago", duration::format_rounded(now_ms - certificate.not_after_ms))
+        }
     }
 }

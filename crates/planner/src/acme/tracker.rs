@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use cluster_model::State;
 
-use super::backoff::{HOUR_MS, MINUTE_MS, digest_settings};
+use super::backoff::{HOUR_MS, MINUTE_MS, hash_acme_settings};
 
 /// A job holds its concurrency permit for at least this long, even if it ends earlier.
 const MIN_PERMIT_HOLD_MS: u64 = 1000;
@@ -57,7 +57,7 @@ pub struct AcmeJobTracker {
     held_permits: Vec<(AcmeJob, u64)>,
     hosts: BTreeMap<String, HostHistory>,
     /// The digest of the ACME settings, and the time until which no order starts with these settings.
-    pause: (u64, u64),
+    order_pause: (u64, u64),
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -80,7 +80,7 @@ impl AcmeJobTracker {
     /// Records the outcome of a host's job. `state` is the view with which the job started.
     pub fn finish_job(&mut self, state: &State, host: &str, outcome: AcmeJobOutcome, now_ms: u64) {
         let Some((job, started_ms)) = self.running.remove(host) else { return };
-        let settings_digest = digest_settings(&state.ingress_settings().acme);
+        let settings_digest = hash_acme_settings(&state.ingress_settings().acme);
         self.held_permits.retain(|(_, until_ms)| *until_ms > now_ms);
         self.held_permits.push((job, started_ms.min(now_ms) + MIN_PERMIT_HOLD_MS));
         let history = self.hosts.entry(host.to_owned()).or_default();
@@ -100,7 +100,9 @@ impl AcmeJobTracker {
             AcmeJobOutcome::CaFailed if job == AcmeJob::UpdateContact => {
                 history.renewal_query = (settings_digest, now_ms + HOUR_MS);
             }
-            AcmeJobOutcome::CaFailed => self.pause = (settings_digest, now_ms + ORDER_PAUSE_MS),
+            AcmeJobOutcome::CaFailed => {
+                self.order_pause = (settings_digest, now_ms + ORDER_PAUSE_MS)
+            }
             AcmeJobOutcome::Interrupted => {
                 history.backoff_ms =
                     (history.backoff_ms * 2).clamp(INITIAL_BACKOFF_MS, MAX_BACKOFF_MS);
@@ -110,7 +112,7 @@ impl AcmeJobTracker {
     }
 
     /// Forgets hosts that have no route.
-    pub fn retain_routed(&mut self, state: &State) {
+    pub fn retain_routed_hosts(&mut self, state: &State) {
         self.hosts.retain(|host, _| host.is_empty() || state.routes_of_host(host).next().is_some());
     }
 
@@ -152,7 +154,7 @@ impl AcmeJobTracker {
     }
 
     pub(super) fn paused_until_ms(&self, settings_digest: u64) -> u64 {
-        if self.pause.0 == settings_digest { self.pause.1 } else { 0 }
+        if self.order_pause.0 == settings_digest { self.order_pause.1 } else { 0 }
     }
 
     fn history(&self, host: &str) -> HostHistory {

@@ -23,7 +23,8 @@ pub(super) struct DegradedTaskTracker {
 }
 
 impl DegradedTaskTracker {
-    /// Returns a task that has not been ready for too long while others are. If none is, the service is down instead.
+    /// Returns a task that has not been ready for too long while other tasks are serving. If no task is serving, the
+    /// alert for a service that is down applies instead.
     pub fn find_unready_task<'a>(
         &mut self,
         eval: AlertEvaluation<'_>,

@@ -28,7 +28,7 @@ pub(super) fn collect_findings(eval: AlertEvaluation<'_>) -> Vec<AlertFinding> {
         );
         findings.push(AlertFinding { min_duration_ms: RESCHEDULE_WAIT_MS, ..finding });
     }
-    for node in state.nodes().filter(|node| storm::is_in_service(node)) {
+    for node in state.nodes().filter(|node| storm::counts_for_storms(node)) {
         let name = &node.name;
         let details_command = || format!("clusterctl node inspect {name}");
         if node.state == NodeState::Down {
@@ -72,7 +72,7 @@ pub(super) fn node_alert_keys(node: &Node) -> [String; 2] {
 /// a task that was.
 pub(super) fn outage_causes(eval: AlertEvaluation<'_>, task: &Task) -> Option<[String; 2]> {
     let state = eval.state;
-    let down_node = |task: &Task| task.node.filter(|node| state.is_down(*node));
+    let down_node = |task: &Task| task.node.filter(|node| state.is_node_down(*node));
     let is_starting = task.node.is_none()
         || eval.now.pending_deadline(task.created_at_ms, CAUSE_WINDOW_MS).is_some();
     let replaces_lost =
@@ -92,7 +92,7 @@ pub(super) fn affected_services<'a>(
     let nodes: Vec<&Node> = match finding.kind {
         AlertKind::Storm => state
             .nodes()
-            .filter(|member| state.is_down(member.id) && storm::is_in_service(member))
+            .filter(|member| state.is_node_down(member.id) && storm::counts_for_storms(member))
             .collect(),
         AlertKind::NodeDown => {
             state.node_named(&finding.object).and_then(|id| state.node(id)).into_iter().collect()

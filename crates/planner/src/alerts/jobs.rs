@@ -29,7 +29,7 @@ pub(super) fn collect_findings(
         return;
     }
     let mut runs: Vec<&Service> = match service.spec.job.schedule {
-        Some(_) => eval.state.children(service.id).filter(|run| !run.removed).collect(),
+        Some(_) => eval.state.launched_jobs(service.id).filter(|run| !run.removed).collect(),
         None => vec![service],
     };
     runs.sort_unstable_by_key(|run| (run.created_at_ms, run.id));
@@ -42,7 +42,7 @@ pub(super) fn collect_findings(
     let keeps_none =
         service.spec.job.schedule.as_ref().is_some_and(|schedule| schedule.keep_succeeded == 0);
     let is_running = |run: &&Service| run.run.outcome == JobOutcome::Unfinished;
-    let is_open = eval.open_alert(AlertKind::JobFailed, &service.spec.name).is_some();
+    let is_open = eval.find_open_alert(AlertKind::JobFailed, &service.spec.name).is_some();
     if keeps_none && !(is_open && runs.iter().any(is_running)) {
         runs.retain(|run| is_running(run) || run.run.finished_at_ms >= service.last_launch_ms);
     }
@@ -58,10 +58,10 @@ fn check_removed_launch(eval: AlertEvaluation<'_>, service: &Service) -> Option<
     let (state, name) = (eval.state, &service.spec.name);
     service.spec.job.schedule.as_ref()?;
     let last =
-        state.events()?.last_launch(name).filter(|event| event.at_ms >= service.created_at_ms);
+        state.events()?.last_job_result(name).filter(|event| event.at_ms >= service.created_at_ms);
     let Some(last) = last else {
         // The launch's event expires after a day, so the open alert is continued.
-        let open = eval.open_alert(AlertKind::JobFailed, name)?;
+        let open = eval.find_open_alert(AlertKind::JobFailed, name)?;
         return Some(AlertFinding::for_service_verbatim(AlertKind::JobFailed, service, &open.text));
     };
     let has_failed = last.happened != EventDetail::JobEnded { outcome: JobOutcome::Succeeded };

@@ -16,7 +16,7 @@ const MAX_UNFINISHED_LAUNCHES: usize = 10;
 pub(super) struct LaunchTracker {
     is_initialized: bool,
     /// The name of the newest unfinished launch at the previous evaluation.
-    running: Option<String>,
+    newest_running_launch: Option<String>,
     missed: Option<MissedLaunch>,
 }
 
@@ -37,17 +37,18 @@ impl LaunchTracker {
         let (state, name) = (eval.state, &job.spec.name);
         let schedule = job.spec.job.schedule.as_ref()?;
         if !std::mem::replace(&mut self.is_initialized, true) {
-            self.missed = eval.open_alert(AlertKind::JobFailed, name).map(|open| MissedLaunch {
-                at_ms: eval.now.corrected_ms(open.began_ms),
-                text: open.text.clone(),
-            });
+            self.missed =
+                eval.find_open_alert(AlertKind::JobFailed, name).map(|open| MissedLaunch {
+                    at_ms: eval.now.corrected_ms(open.began_ms),
+                    text: open.text.clone(),
+                });
         }
         let is_running =
             |launch: &&Service| !launch.removed && launch.run.outcome == JobOutcome::Unfinished;
-        let mut running: Vec<&Service> = state.children(job.id).filter(is_running).collect();
+        let mut running: Vec<&Service> = state.launched_jobs(job.id).filter(is_running).collect();
         running.sort_unstable_by_key(|launch| (launch.created_at_ms, launch.id));
         let previous = std::mem::replace(
-            &mut self.running,
+            &mut self.newest_running_launch,
             running.last().map(|launch| launch.spec.name.clone()),
         );
         let overlapping = match schedule.overlap {
@@ -89,13 +90,13 @@ fn latest_launch_name(job: &Service) -> String {
 }
 
 fn last_end_event<'a>(state: &'a State, job: &Service) -> Option<&'a Event> {
-    state.events()?.last_launch(&job.spec.name).filter(|event| event.at_ms >= job.created_at_ms)
+    state.events()?.last_job_result(&job.spec.name).filter(|event| event.at_ms >= job.created_at_ms)
 }
 
 /// Returns the names and end times of successful launches. A launch that is not kept leaves only an event.
 fn successes<'a>(state: &'a State, job: &Service) -> impl Iterator<Item = (&'a str, u64)> {
     let outcome = JobOutcome::Succeeded;
-    let stored = state.children(job.id).filter(move |launch| launch.run.outcome == outcome);
+    let stored = state.launched_jobs(job.id).filter(move |launch| launch.run.outcome == outcome);
     let event = last_end_event(state, job)
         .filter(|ended| ended.happened == EventDetail::JobEnded { outcome });
     stored
@@ -104,7 +105,7 @@ fn successes<'a>(state: &'a State, job: &Service) -> impl Iterator<Item = (&'a s
 }
 
 fn exists_or_ended(state: &State, job: &Service, launch: &str) -> bool {
-    state.children(job.id).any(|child| !child.removed && child.spec.name == launch)
+    state.launched_jobs(job.id).any(|child| !child.removed && child.spec.name == launch)
         || last_end_event(state, job).is_some_and(|event| event.name == launch)
 }
 

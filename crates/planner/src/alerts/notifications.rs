@@ -51,7 +51,8 @@ impl<'a> Notifier<'a> {
     /// Queues the resolution of an alert. `absent_ms` is the time since its condition cleared, which does not count
     /// towards its duration.
     pub fn notify_resolved(&mut self, alert: &Alert, text: &str, absent_ms: u64) {
-        let title = format!("{text}, after {}", self.describe_extent(alert, absent_ms));
+        let title =
+            format!("{text}, after {}", self.describe_duration_and_failures(alert, absent_ms));
         let details = vec![format!("It was: {}", alert.text)];
         let message = AlertMessage { details, ..self.new_message(alert, AlertPhase::Ended, title) };
         for target in &alert.told {
@@ -91,7 +92,7 @@ impl<'a> Notifier<'a> {
             !alert.told.is_empty() && now.pending_deadline(alert.told_ms, period_ms).is_none();
         let mut updated = Alert { text: finding.text.clone(), ..alert.clone() };
         let mut affected = None;
-        for (name, target) in state.monitoring().alerts.recipients() {
+        for (name, target) in state.monitoring().alerts.message_targets() {
             let was_notified = alert.told.contains(name);
             // A cause that has resolved still covers its dependent alerts during their grace period.
             let cause_was_notified = |cause: &String| {
@@ -105,8 +106,11 @@ impl<'a> Notifier<'a> {
             let affected =
                 affected.get_or_insert_with(|| infrastructure::affected_services(state, finding));
             let message = if was_notified {
-                let title =
-                    format!("still, after {}: {}", self.describe_extent(alert, 0), finding.text);
+                let title = format!(
+                    "still, after {}: {}",
+                    self.describe_duration_and_failures(alert, 0),
+                    finding.text
+                );
                 self.new_message(alert, AlertPhase::Reminder, title)
             } else if self.should_notify(name, &target.spec, finding, affected, open_alerts) {
                 updated.told.insert(name.clone());
@@ -231,9 +235,9 @@ impl<'a> Notifier<'a> {
     }
 
     /// Formats the duration and the failure count of an alert, such as `12 min and 34 failures`.
-    fn describe_extent(&self, alert: &Alert, excluded_ms: u64) -> String {
+    fn describe_duration_and_failures(&self, alert: &Alert, excluded_ms: u64) -> String {
         let now = self.eval.now;
-        let duration = duration::rounded(
+        let duration = duration::format_rounded(
             now.ms.saturating_sub(now.corrected_ms(alert.began_ms)).saturating_sub(excluded_ms),
         );
         match self.failure_count(alert) {
@@ -252,11 +256,11 @@ impl<'a> Notifier<'a> {
     ) -> (Vec<OutboxEntry>, BTreeMap<String, RateLimitState>) {
         let (mut outbox, mut limiters) =
             (Vec::<(AlertMessage, BTreeSet<String>)>::new(), BTreeMap::new());
-        for (name, target) in self.eval.state.monitoring().alerts.recipients() {
+        for (name, target) in self.eval.state.monitoring().alerts.message_targets() {
             let mut limiter = target.pace.clone();
             let messages = self.messages.remove(name).unwrap_or_default();
-            // A message is shared only with an entry behind this target's previous one, so that each target receives
-            // its messages in order.
+            // A message may share only an outbox entry that comes after the entry of this target's previous message, so
+            // that each target receives its messages in order.
             let mut position = 0;
             for message in rate_limit::admit(&mut limiter, messages, self.eval.now) {
                 let same = outbox[position..].iter().position(|(other, _)| *other == message);

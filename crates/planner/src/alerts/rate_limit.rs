@@ -40,7 +40,7 @@ pub(super) fn admit(
                 // Without this note, the reader would take the following silence for a sign that nothing is wrong.
                 message.details.push(format!(
                     "This is message {MAX_PER_HOUR} within an hour; more come as a summary every {}.",
-                    duration::rounded(SUMMARY_INTERVAL_MS)
+                    duration::format_rounded(SUMMARY_INTERVAL_MS)
                 ));
             }
             admitted.push(message);

@@ -8,8 +8,8 @@ use super::{AlertEvaluation, RECOVERY_MS, SECOND_MS, launches};
 
 /// A recovery that lasts less than this does not resolve an alert.
 const MIN_STABLE_MS: u64 = 5 * SECOND_MS;
-/// Delay before a warning is resolved. A new leader knows nothing about the other managers until they have reported or
-/// timed out.
+/// Delay before a warning is resolved. A new leader has no warnings about the other managers until they have reported
+/// or timed out, and that gap must not count as a recovery.
 const WARNING_RESOLVE_DELAY_MS: u64 = 20 * SECOND_MS;
 /// Number of consecutive restarts after which a ready task is likely to exit again.
 const CRASH_LOOP_RESTARTS: u32 = 3;
@@ -27,7 +27,8 @@ pub(super) fn for_alert(eval: AlertEvaluation<'_>, alert: &Alert) -> AlertResolu
         AlertKind::NodeDown => match state.node_named(object).and_then(|id| state.node(id)) {
             None => (0, format!("{object} was removed")),
             Some(node)
-                if state.is_down(node.id) && node.spec.availability == NodeAvailability::Drain =>
+                if state.is_node_down(node.id)
+                    && node.spec.availability == NodeAvailability::Drain =>
             {
                 (0, format!("{object} was drained"))
             }
@@ -90,7 +91,7 @@ fn for_service_alert(
         }
         AlertKind::ServiceFails => (RECOVERY_MS, "no longer fails"),
         // In a crash loop, each task is ready for a short time.
-        _ if eval.open_alert(AlertKind::ServiceFails, &alert.object).is_some()
+        _ if eval.find_open_alert(AlertKind::ServiceFails, &alert.object).is_some()
             || has_restarted(eval, service, CRASH_LOOP_RESTARTS) =>
         {
             (RECOVERY_MS, "is up again")

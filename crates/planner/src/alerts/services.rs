@@ -20,8 +20,8 @@ use super::{
 use crate::slots::{ServiceSlots, Slot};
 use crate::{UnreachableTasks, restart, schedule};
 
-/// Delay before a failure alert opens. A rollout evaluates a failure within this time, and its verdict makes the better
-/// message.
+/// Delay before a failure alert opens. Within this time a rollout reacts to the failure, and the alert about the failed
+/// update is more informative than one about the task.
 const FAILURE_ALERT_DELAY_MS: u64 = SECOND_MS / 2;
 const DOWN_ALERT_DELAY_MS: u64 = 5 * SECOND_MS;
 const PENDING_ALERT_DELAY_MS: u64 = MINUTE_MS;
@@ -33,15 +33,15 @@ const NODE_RETURN_WINDOW_MS: u64 = MINUTE_MS;
 #[derive(Debug, Default)]
 pub(super) struct ServiceTracker {
     /// The failed tasks in the service's history at the previous evaluation.
-    failed: BTreeSet<TaskId>,
+    failed_tasks: BTreeSet<TaskId>,
     /// The leader's uptime at the last new failure.
     last_failure_ms: Option<u64>,
     /// No alert has been open since the last new failure.
-    is_unreported: bool,
+    has_unreported_failure: bool,
     /// The last task that was seen ready.
     last_serving_task: Option<TaskId>,
     /// Whether the service listened on any port before its outage.
-    has_listened: bool,
+    had_open_ports: bool,
     degraded: degraded::DegradedTaskTracker,
 }
 
@@ -60,7 +60,7 @@ impl ServiceTracker {
         findings.extend(self.check_failing(eval, service, &slots, is_first_eval));
         findings.extend(check_pending(eval, service, &slots));
         findings.extend(self.check_down(eval, service, &slots));
-        self.failed = failed().map(|task| task.id).collect();
+        self.failed_tasks = failed().map(|task| task.id).collect();
     }
 
     fn check_failing(
@@ -71,7 +71,7 @@ impl ServiceTracker {
         is_first_eval: bool,
     ) -> Option<AlertFinding> {
         let (state, name) = (eval.state, &service.spec.name);
-        let open = eval.open_alert(AlertKind::ServiceFails, name);
+        let open = eval.find_open_alert(AlertKind::ServiceFails, name);
         let is_replaced = |task: &Task| is_superseded(service, task.revision);
         let (mut new_failures, mut persistent, mut last) = (0u32, None, None::<&Task>);
         for slot in slots.iter() {
@@ -83,7 +83,7 @@ impl ServiceTracker {
                 let is_new = if is_first_eval {
                     open.is_none() && is_recent(eval, &slot, task)
                 } else {
-                    !self.failed.contains(&task.id)
+                    !self.failed_tasks.contains(&task.id)
                 };
                 new_failures += u32::from(is_new && !ended_in_node_outage(eval, task));
                 last = last.filter(|last| last.version > task.version).or(Some(task));
@@ -99,17 +99,17 @@ impl ServiceTracker {
         let persistent =
             persistent.or(self.degraded.find_unready_task(eval, service, slots, is_first_eval));
         if new_failures > 0 {
-            (self.last_failure_ms, self.is_unreported) = (Some(eval.uptime_ms), true);
+            (self.last_failure_ms, self.has_unreported_failure) = (Some(eval.uptime_ms), true);
         }
         let failed_within =
             |ms: u64| self.last_failure_ms.is_some_and(|at| eval.uptime_ms.saturating_sub(at) < ms);
-        self.is_unreported &= open.is_none() && failed_within(RECOVERY_MS);
+        self.has_unreported_failure &= open.is_none() && failed_within(RECOVERY_MS);
         let is_ready = || {
             slots
                 .iter()
                 .all(|slot| slot.active_task().is_none_or(|active| is_serving(state, active)))
         };
-        let is_reportable = new_failures > 0 || self.is_unreported || persistent.is_some();
+        let is_reportable = new_failures > 0 || self.has_unreported_failure || persistent.is_some();
         if !is_reportable && (open.is_none() || is_ready()) {
             return None;
         }
@@ -144,13 +144,13 @@ impl ServiceTracker {
         slots: &ServiceSlots<'_>,
     ) -> Option<AlertFinding> {
         let (state, name) = (eval.state, &service.spec.name);
-        // An outage does not end with a task that is ready, but listens on the port of none of its routes. Published ports
-        // may be unused on purpose, so a service without routes must listen only if it did before the outage.
-        let is_down = eval.open_alert(AlertKind::ServiceDown, name).is_some();
+        // A ready task ends an outage only if it also listens on the port of one of the service's routes. Published
+        // ports may be unused on purpose, so a service without routes must listen only if it did before the outage.
+        let is_down = eval.find_open_alert(AlertKind::ServiceDown, name).is_some();
         let listens = |task: &Task| {
             let routed = service.route_ports();
             if routed.is_empty() {
-                return !(self.has_listened && task.open_ports().is_empty());
+                return !(self.had_open_ports && task.open_ports().is_empty());
             }
             routed.iter().any(|port| task.closed_route_port(service, *port).is_none())
         };
@@ -161,7 +161,7 @@ impl ServiceTracker {
             if !is_down {
                 // Older workers report a task as ready before they have checked its ports.
                 let node = task.node.and_then(|node| state.node(node));
-                self.has_listened = !task.open_ports().is_empty()
+                self.had_open_ports = !task.open_ports().is_empty()
                     && node.is_some_and(|worker| worker.supports(ClusterVersion::V0_4));
             }
             return None;
@@ -182,7 +182,7 @@ impl ServiceTracker {
         };
         let unexpected = desired.iter().copied().find(|task| !is_expected(task));
         let task = unexpected.or(desired.first().copied())?;
-        let was_pending = eval.open_alert(AlertKind::ServiceWaits, name).is_some();
+        let was_pending = eval.find_open_alert(AlertKind::ServiceWaits, name).is_some();
         let min_duration_ms = match unexpected {
             Some(_) => DOWN_ALERT_DELAY_MS,
             None if was_pending => 0,
@@ -217,7 +217,7 @@ fn all_tasks<'a>(slots: &'a ServiceSlots<'_>) -> impl Iterator<Item = &'a Task> 
 
 /// Returns false only if the task is assigned to a node that is down.
 pub(super) fn is_reachable(state: &State, task: &Task) -> bool {
-    !task.node.is_some_and(|node| state.is_down(node))
+    !task.node.is_some_and(|node| state.is_node_down(node))
 }
 
 pub(super) fn is_serving(state: &State, task: &Task) -> bool {
@@ -243,7 +243,7 @@ pub(super) fn is_superseded(service: &Service, revision: u32) -> bool {
 
 /// Returns the last task of a slot that stays empty because its restart attempts are exhausted.
 fn exhausted_task<'a>(slot: &Slot<'a>) -> Option<&'a Task> {
-    let is_last = |task: &&Task| slot.newest().is_some_and(|newest| newest.id == task.id);
+    let is_last = |task: &&Task| slot.newest_task().is_some_and(|newest| newest.id == task.id);
     slot.exhausted_task().filter(|task| slot.active_task().is_none() && is_last(task))
 }
 
@@ -300,7 +300,7 @@ fn not_ready_reason<'a>(eval: AlertEvaluation<'a>, task: &'a Task) -> (String, &
 fn is_pending(eval: AlertEvaluation<'_>, task: &Task) -> bool {
     task.node.is_none()
         && task.fills_slot()
-        && restart::delay::waits_until(eval.state, task, eval.now.ms).is_none()
+        && restart::delay::delayed_until_ms(eval.state, task, eval.now.ms).is_none()
 }
 
 /// Reports tasks that wait for a node. `service` is the service that users know: for a launch, its scheduled parent.

@@ -19,7 +19,7 @@ type GroupedWarnings<'a> = BTreeMap<(&'a str, WarningKind), Vec<&'a ClusterWarni
 pub(super) struct WarningTracker {
     /// Version 0.3.0 recorded one alert for all warnings about an object. This maps each such object to the kind of
     /// warning that continues the alert.
-    inherited: BTreeMap<String, WarningKind>,
+    legacy_alert_kinds: BTreeMap<String, WarningKind>,
 }
 
 impl WarningTracker {
@@ -36,12 +36,12 @@ impl WarningTracker {
         self.adopt_legacy_alerts(eval, &grouped);
         let mut counts = BTreeMap::<WarningKind, usize>::new();
         let open_alerts = eval.state.monitoring().alerts.troubles.values();
-        for kind in open_alerts.filter_map(|alert| WarningKind::split(&alert.object).1) {
+        for kind in open_alerts.filter_map(|alert| WarningKind::split_qualified(&alert.object).1) {
             *counts.entry(kind).or_default() += 1;
         }
         for (&(object, kind), group) in &grouped {
-            let stored = self.stored_object(kind, object);
-            if eval.open_alert(AlertKind::Warning, &stored).is_none() {
+            let stored = self.alert_object_name(kind, object);
+            if eval.find_open_alert(AlertKind::Warning, &stored).is_none() {
                 let count = counts.entry(kind).or_default();
                 *count += 1;
                 if *count > MAX_ALERTS_PER_KIND {
@@ -54,8 +54,8 @@ impl WarningTracker {
                 .iter()
                 .filter(|other| !grouped.contains_key(&(object, **other)))
             {
-                let stored = self.stored_object(*milder, object);
-                if eval.open_alert(AlertKind::Warning, &stored).is_some() {
+                let stored = self.alert_object_name(*milder, object);
+                if eval.find_open_alert(AlertKind::Warning, &stored).is_some() {
                     findings.push(AlertFinding {
                         is_muted: true,
                         ..to_finding(eval, kind, &stored, group)
@@ -65,27 +65,28 @@ impl WarningTracker {
         }
     }
 
-    fn stored_object(&self, kind: WarningKind, object: &str) -> String {
-        let is_unqualified =
-            kind == WarningKind::ManagerSilent || self.inherited.get(object) == Some(&kind);
-        if is_unqualified { object.to_owned() } else { kind.qualify(object) }
+    fn alert_object_name(&self, kind: WarningKind, object: &str) -> String {
+        let is_unqualified = kind == WarningKind::ManagerSilent
+            || self.legacy_alert_kinds.get(object) == Some(&kind);
+        if is_unqualified { object.to_owned() } else { kind.qualify_object(object) }
     }
 
     /// Assigns the alerts of 0.3.0 to warnings. That version stored only the text, so the warning with the longest
     /// common prefix continues the alert.
     fn adopt_legacy_alerts(&mut self, eval: AlertEvaluation<'_>, grouped: &GroupedWarnings<'_>) {
-        self.inherited.retain(|object, _| eval.open_alert(AlertKind::Warning, object).is_some());
+        self.legacy_alert_kinds
+            .retain(|object, _| eval.find_open_alert(AlertKind::Warning, object).is_some());
         let candidates = grouped.iter().filter_map(|(&(object, kind), group)| {
-            let recorded = eval.open_alert(AlertKind::Warning, object)?.text.bytes();
+            let recorded = eval.find_open_alert(AlertKind::Warning, object)?.text.bytes();
             let common = recorded.zip(group.first()?.text.bytes()).take_while(|(a, b)| a == b);
             let has_own_alert =
-                eval.open_alert(AlertKind::Warning, &kind.qualify(object)).is_some();
+                eval.find_open_alert(AlertKind::Warning, &kind.qualify_object(object)).is_some();
             (!has_own_alert).then_some((common.count(), object, kind))
         });
         let mut candidates: Vec<_> = candidates.collect();
         candidates.sort_unstable();
         for (_, object, kind) in candidates.into_iter().rev() {
-            self.inherited.entry(object.to_owned()).or_insert(kind);
+            self.legacy_alert_kinds.entry(object.to_owned()).or_insert(kind);
         }
     }
 }

@@ -29,7 +29,7 @@ pub fn candidates<'a>(group: &'a PartGroup, volume: &str, part: PartName) -> Vec
 /// Returns the parts that are backed up together with this part: parts with the same schedule or, if it has no
 /// schedule, parts that were backed up before. An error gives the reason why the backup must wait, as a sentence
 /// without its subject (the part).
-pub fn set_members(
+pub fn backup_set_members(
     state: &State,
     group: &PartGroup,
     part_ref: &PartAt,

@@ -23,13 +23,15 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
     if let Some(run) = &part.backups.run {
         if let Some(error) = orphaned_run_error(&state, run) {
             let (ticket, error) = (run.ticket, Some(error));
-            plan.change(part_ref, PartChange::Finished { ticket, error, backup: None });
+            plan.change_part(part_ref, PartChange::Finished { ticket, error, backup: None });
         }
         return;
     }
-    let Some(work) = due_work(plan, volume, part) else { return };
+    let Some(work) = due_operation(plan, volume, part) else { return };
     let Ok(mut run) = prepare_run(&state, part_ref, work, 0, plan.now.ms) else { return };
-    let Ok(members) = backup_sets::set_members(&state, group, part_ref, work) else { return };
+    let Ok(members) = backup_sets::backup_set_members(&state, group, part_ref, work) else {
+        return;
+    };
     // A scheduled backup reads from the second copy, to keep the load off the home's disk. A manual backup runs on the
     // home, because its user wants the latest writes too. A backup set also runs on the home, because the second copies
     // of its parts may be from different points in time.
@@ -46,12 +48,13 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
     }
 }
 
-fn due_work(plan: &DataPlan<'_>, volume: &Volume, part: &Part) -> Option<BackupOperation> {
+fn due_operation(plan: &DataPlan<'_>, volume: &Volume, part: &Part) -> Option<BackupOperation> {
     let (interval_ms, backups) = (volume.spec.protection.backup_every_ms, &part.backups);
     if plan.state.data_settings().backup_to.is_empty() {
         return None;
     }
-    // Every backup to a damaged repository fails but is stored, so early retries would fill the target.
+    // A backup to a damaged repository is reported as failed but still uploads its data, so early retries would fill
+    // the backup target.
     let may_retry = backups.checked.iter().all(|checked| checked.error.is_none());
     // Backups are aligned to whole intervals since the Unix epoch, so they do not drift and a new leader computes the
     // same times.

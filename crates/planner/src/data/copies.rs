@@ -25,7 +25,7 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup) {
     let (replicated, unreplicated): (Vec<_>, Vec<_>) =
         parts.into_iter().partition(|(_, (volume, _))| volume.spec.protection.second_copy);
     for (part_ref, _) in unreplicated.iter().filter(|(_, (_, part))| part.second.is_some()) {
-        plan.change(part_ref, PartChange::DropSecond);
+        plan.change_part(part_ref, PartChange::DropSecond);
     }
     let replicated = replicated.into_iter().filter(|(_, (volume, part))| needs_copy(volume, part));
     let replicated: Vec<_> = replicated.collect();
@@ -43,7 +43,8 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup) {
     let tried: Vec<NodeId> = copies.iter().map(|copy| copy.node).collect();
     let node = tried.iter().copied().find(|node| !is_unsuitable(*node) && !stuck.contains(node));
     let node = node.or_else(|| {
-        plan.search(|| choose_node(&state, group, first.home, &tried)).or(tried.first().copied())
+        plan.search_node(|| choose_node(&state, group, first.home, &tried))
+            .or(tried.first().copied())
     });
     let Some(node) = node else { return };
     let mut replaced: Vec<PartAt> = Vec::new();
@@ -62,13 +63,13 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup) {
         replaced.extend(replacement.map(|_| PartAt::clone(part_ref)));
         if current.is_none_or(|second| (second.node, second.leased) != (node, leased)) {
             let ticket = (plan.new_ticket)();
-            plan.change(part_ref, PartChange::PlaceSecond { node, leased, ticket });
+            plan.change_part(part_ref, PartChange::PlaceSecond { node, leased, ticket });
         }
         let placed =
             find_part(&plan.state, part_ref).and_then(|(_, part)| part.replacement.as_ref());
         if placed.map(|placed| placed.node) != replacement {
             let ticket = (plan.new_ticket)();
-            plan.change(part_ref, PartChange::PlaceReplacement { node: replacement, ticket });
+            plan.change_part(part_ref, PartChange::PlaceReplacement { node: replacement, ticket });
         }
     }
     // The copies of a group switch together, when the last replacement is current.
@@ -101,7 +102,7 @@ fn copy_to_replace<'a>(
 }
 
 fn is_down_too_long(plan: &DataPlan<'_>, node: &Node) -> bool {
-    plan.state.is_down(node.id) && plan.has_elapsed(node.state_since_ms, REPLACE_AFTER_MS)
+    plan.state.is_node_down(node.id) && plan.has_elapsed(node.state_since_ms, REPLACE_AFTER_MS)
 }
 
 fn keeps_failing(plan: &DataPlan<'_>, copy: &SecondCopy) -> bool {
@@ -172,10 +173,10 @@ fn choose_node(state: &State, group: &PartGroup, home: NodeId, tried: &[NodeId])
     let mut nodes: Vec<&Node> =
         others.filter(|node| supports_btrfs(node) && has_free_space(node)).collect();
     nodes.sort_by_cached_key(|node| {
-        (Some(node_zone(node)) == home_zone, state.volume_bytes(node.id), node.id)
+        (Some(node_zone(node)) == home_zone, state.reserved_volume_bytes(node.id), node.id)
     });
     let unbound = group.state_without_data(state);
-    nodes.into_iter().find(|node| group.fits(&unbound, node)).map(|node| node.id)
+    nodes.into_iter().find(|node| group.tasks_fit_on(&unbound, node)).map(|node| node.id)
 }
 
 /// Returns the reason why a part has no second copy although its volume requires one.

@@ -93,7 +93,7 @@ impl PartGroup {
 
     /// Returns whether the group's tasks could run on the node now. `unbound` is the result of
     /// [`Self::state_without_data`].
-    pub(crate) fn fits(&self, unbound: &State, node: &Node) -> bool {
+    pub(crate) fn tasks_fit_on(&self, unbound: &State, node: &Node) -> bool {
         // A task may share the network namespace of another service. That service's absence from the node is no
         // obstacle, because it follows the data too.
         let is_acceptable = |obstacle: Option<PlacementObstacle>| {

@@ -15,7 +15,8 @@ use cluster_model::{Node, NodeId, State};
 use super::group::PartGroup;
 use super::{DataPlan, backup_sets, capable_node, find_part, is_capable, supports_btrfs};
 
-/// Delay before a failed restore is retried. It is short because a database that has just started refuses its dump.
+/// Delay before a failed restore is retried. It is short because the failure is often temporary: a database that has
+/// just started does not accept a dump yet.
 const RETRY_DELAY_MS: u64 = 10_000;
 
 pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt) {
@@ -26,7 +27,7 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
         let is_expired =
             |at_ms| !state.is_home_down(part) && plan.has_elapsed(at_ms, ASIDE_RETENTION_MS);
         if let Some(aside) = part.asides.iter().find(|aside| is_expired(aside.at_ms)) {
-            plan.change(part_ref, PartChange::DropAside { number: aside.number });
+            plan.change_part(part_ref, PartChange::DropAside { number: aside.number });
         }
         return;
     };
@@ -35,22 +36,22 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
         // Until the home has reported a restore in place, it is unknown whether there is anything to undo.
         if !in_place || restore.set.is_staged {
             let (ticket, error) = (restore.ticket, Some(reason));
-            plan.change(part_ref, PartChange::Finished { ticket, error, backup: None });
+            plan.change_part(part_ref, PartChange::Finished { ticket, error, backup: None });
         }
         return;
     }
     match restore.node {
         // A restore in place is not failed here: it may already have changed the part, and only the home knows that.
-        Some(node) if state.is_down(node) && !in_place => {
+        Some(node) if state.is_node_down(node) && !in_place => {
             let name = state.node(node).map_or("", |node| node.name.as_str());
             let (ticket, error) = (restore.ticket, Some(format!("node {name} went down")));
-            plan.change(part_ref, PartChange::Finished { ticket, error, backup: None });
+            plan.change_part(part_ref, PartChange::Finished { ticket, error, backup: None });
         }
         // A waiting dump restore would block backups and moves, and would replace the data whenever a task eventually
         // starts.
         Some(_) if restore.is_dump() && !restore.is_needed && group.tasks.is_empty() => {
             let error = Some("no task could read the dump; start its service first".to_owned());
-            plan.change(
+            plan.change_part(
                 part_ref,
                 PartChange::Finished { ticket: restore.ticket, error, backup: None },
             );
@@ -63,7 +64,7 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
             }
             let node = match restore.origin {
                 RestoreOrigin::Backup { .. } if !in_place => {
-                    plan.search(|| node_for_restore(&state, group, volume.spec.size_bytes))
+                    plan.search_node(|| node_for_restore(&state, group, volume.spec.size_bytes))
                 }
                 RestoreOrigin::Aside { number, .. } => {
                     // Data set aside from another volume is on the node on which this part was created.
@@ -75,7 +76,7 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
             };
             if let Some(node) = node {
                 let ticket = (plan.new_ticket)();
-                plan.change(part_ref, PartChange::TryRestore { node, ticket });
+                plan.change_part(part_ref, PartChange::TryRestore { node, ticket });
             }
         }
     }
@@ -109,5 +110,5 @@ pub fn node_for_restore(state: &State, group: &PartGroup, bytes: u64) -> Option<
         .filter(|candidate| is_suitable(candidate) && has_free_space(candidate))
         .collect();
     nodes.sort_by_cached_key(|node| (part_counts.get(&node.id), node.id));
-    nodes.into_iter().find(|node| group.fits(&unbound, node)).map(|node| node.id)
+    nodes.into_iter().find(|node| group.tasks_fit_on(&unbound, node)).map(|node| node.id)
 }

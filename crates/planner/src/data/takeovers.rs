@@ -40,7 +40,8 @@ pub(super) fn plan(
     let Some((_, failed)) = failed else { return };
     let cause =
         if state.is_home_down(failed) { TakeoverCause::Down } else { TakeoverCause::Failed };
-    let is_in_storm = state.node(failed.home).is_some_and(|home| storms.hold_for(home).is_some());
+    let is_in_storm =
+        state.node(failed.home).is_some_and(|home| storms.blocking_storm(home).is_some());
     if cause == TakeoverCause::Down && (is_in_storm || group.waits_for_home(&state) && !failed.lost)
     {
         return;
@@ -101,8 +102,8 @@ pub fn unreplicated_companions(state: &State) -> BTreeMap<(String, PartName), Ve
 /// Returns events for the takeovers that were in progress in `before` and have since been cancelled, leaving the home
 /// unchanged.
 ///
-/// `apply` cannot record them, because managers of 0.3.0 do not, and all managers must have the same history.
-pub fn called_off_takeovers(before: &State, state: &State, at_ms: u64) -> Vec<Event> {
+/// `apply` cannot record these events: managers of version 0.3.0 would not, so their event histories would diverge.
+pub fn cancelled_takeover_events(before: &State, state: &State, at_ms: u64) -> Vec<Event> {
     let mut events = Vec::new();
     for (volume, earlier) in before.volumes() {
         for (name, earlier) in &earlier.parts {
@@ -117,7 +118,9 @@ pub fn called_off_takeovers(before: &State, state: &State, at_ms: u64) -> Vec<Ev
                 _ if takeover.cause != TakeoverCause::Failed && !state.is_home_down(part) => {
                     ": its home is back"
                 }
-                Some(second) if state.is_down(second.node) => ": the second copy's node is down",
+                Some(second) if state.is_node_down(second.node) => {
+                    ": the second copy's node is down"
+                }
                 Some(second) if second.trouble.is_some() => ": the second copy reported an error",
                 Some(second) if second.state != CopyState::Current => ": the second copy is late",
                 _ => "",
@@ -140,16 +143,17 @@ fn advance_takeover(
     let covers_group = parts_to_take_over(state, group, first).is_ok_and(|all| {
         all.iter().all(|part_ref| ordered.iter().any(|(ordered, _)| *ordered == part_ref))
     });
-    let is_second_up = first.second.iter().all(|second| !state.is_down(second.node));
+    let is_second_up = first.second.iter().all(|second| !state.is_node_down(second.node));
     // One of the second copies may have turned out to be behind.
     if !covers_group || !is_second_up || !state.is_takeover_valid(first, takeover) {
-        ordered
-            .iter()
-            .for_each(|(part_ref, _)| plan.change(part_ref, PartChange::CallOffTakeover { order }));
+        ordered.iter().for_each(|(part_ref, _)| {
+            plan.change_part(part_ref, PartChange::CallOffTakeover { order })
+        });
         return;
     }
-    // The home's lease counts from a response that it received before it was declared down. A previous leader's clock
-    // may have recorded that time, so the wait starts no earlier than the start of this leader's term.
+    // The home stops its containers when its lease expires. That lease began with a response that the home received
+    // before it was declared down, so it began before the takeover. A previous leader's clock may have dated the
+    // takeover, so the wait starts no earlier than the start of this leader's term.
     let since_ms = plan.now.corrected_ms(takeover.begun_at_ms).max(plan.now.leader_since_ms);
     let has_stopped = takeover.cause != TakeoverCause::Down
         || plan.now.ms >= since_ms.saturating_add(LEASE_EXPIRY_MS);

@@ -1,5 +1,5 @@
-//! Limits how many slots of a service move at once. The limit is the disruption budget, although most moving slots keep
-//! a healthy task throughout, because each starting task uses node resources.
+//! Limits how many slots of a service move at once. The limit is the disruption budget. It also applies to slots that
+//! keep a healthy task while they move, because each replacement uses node resources while it starts.
 //!
 //! Slots that keep failing, cannot be scheduled or take too long to start do not block the drain: the other slots still
 //! move at least one at a time.
@@ -20,8 +20,8 @@ use crate::slots::{Slot, StageView, is_unplaced};
 const SLOT_START_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 
 pub(super) struct DrainLimiter {
-    allowed: u32,
-    unhealthy: u32,
+    max_moving_slots: u32,
+    unhealthy_slots: u32,
     /// Number of healthy tasks that may still be stopped before their replacements serve.
     stops_left: u32,
     /// Number of replacements that may still be started.
@@ -80,8 +80,8 @@ impl DrainLimiter {
         let stops_left = allowed.saturating_sub(unhealthy).max(min_stops);
         let starts_left = if no_node_fits { u32::MAX } else { allowed.saturating_sub(moving) };
         Self {
-            allowed,
-            unhealthy,
+            max_moving_slots: allowed,
+            unhealthy_slots: unhealthy,
             stops_left,
             starts_left,
             can_drop_unplaceable,
@@ -97,7 +97,7 @@ impl DrainLimiter {
             return DrainVerdict::StartReplacement;
         }
         let (slot, until_ms) = self.awaited_slot(deadline_ms);
-        DrainVerdict::Queued { allowed: self.allowed, slot, until_ms }
+        DrainVerdict::Queued { allowed: self.max_moving_slots, slot, until_ms }
     }
 
     /// Returns whether a healthy task that no other node accepts may be stopped anyway.
@@ -109,13 +109,13 @@ impl DrainLimiter {
     pub fn try_stop<'a>(&mut self, deadline_ms: Option<u64>) -> DrainVerdict<'a> {
         if self.stops_left > 0 {
             self.stops_left -= 1;
-            self.unhealthy += 1;
+            self.unhealthy_slots += 1;
             return DrainVerdict::StopNow;
         }
         let (slot, until_ms) = self.awaited_slot(deadline_ms);
         DrainVerdict::AwaitBudget {
-            unhealthy: self.unhealthy,
-            allowed: self.allowed,
+            unhealthy: self.unhealthy_slots,
+            allowed: self.max_moving_slots,
             slot,
             until_ms,
         }
@@ -150,7 +150,7 @@ pub(crate) fn startup_deadline_ms(slot: &Slot<'_>, awaited: &Task, now_ms: u64) 
     // A replacement inherits the restart count of the old task, so only a higher count indicates a failure.
     let old_task = slot.active_task().filter(|active| active.id != awaited.id);
     let failed = awaited.restarts > old_task.map_or(0, |active| active.restarts);
-    let newest_ms = slot.newest().map_or(awaited.created_at_ms, |task| task.created_at_ms);
+    let newest_ms = slot.newest_task().map_or(awaited.created_at_ms, |task| task.created_at_ms);
     upcoming_deadline(now_ms, newest_ms, SLOT_START_TIMEOUT_MS).filter(|_| !failed)
 }
 

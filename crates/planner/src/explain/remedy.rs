@@ -8,7 +8,7 @@ use cluster_model::fit::PlacementObstacle;
 use cluster_model::spec::{PlacementStrategy, TaskSpec};
 use cluster_model::{Node, NodeState, State, Task};
 
-use crate::schedule::{ObstacleTally, PlacementInspection, RankedNode, bytes, cores};
+use crate::schedule::{ObstacleTally, PlacementInspection, RankedNode, format_bytes, format_cores};
 
 /// Maximum number of remedies that are offered.
 const MAX_REMEDIES: usize = 8;
@@ -26,12 +26,12 @@ pub(super) fn for_pending_task(
         return Vec::new();
     };
     let mut remedies: Vec<String> = tally
-        .nodes
+        .nodes_by_obstacle
         .iter()
         .filter_map(|(obstacle, nodes)| for_obstacle(view, *obstacle, nodes, spec, name, tally))
         .collect();
-    let lacks_capacity = tally.nodes.keys().any(|obstacle| {
-        obstacle.is_capacity()
+    let lacks_capacity = tally.nodes_by_obstacle.keys().any(|obstacle| {
+        obstacle.is_lack_of_capacity()
             || matches!(obstacle, PlacementObstacle::MaxPerNode | PlacementObstacle::Reserved)
     });
     let down_homes = tally.homes().filter(|node| node.state == NodeState::Down);
@@ -46,9 +46,13 @@ pub(super) fn for_pending_task(
         }
         remedies.extend(recovery_hints);
     }
-    let is_pinned =
-        task.extras.target.is_some() || tally.homes().next().is_some() || tally.has_lost_data();
-    if !is_pinned && (lacks_capacity || tally.nodes.is_empty()) && tally.suitable.is_empty() {
+    let is_pinned = task.extras.pinned_node.is_some()
+        || tally.homes().next().is_some()
+        || tally.has_lost_data();
+    if !is_pinned
+        && (lacks_capacity || tally.nodes_by_obstacle.is_empty())
+        && tally.suitable_nodes.is_empty()
+    {
         remedies.push("add a node: `clusterctl cluster token --role worker` prints how".to_owned());
     }
     let mut seen = BTreeSet::new();
@@ -66,7 +70,8 @@ pub(super) fn for_placed_task(
 ) -> Vec<String> {
     let service = view.service(task.service);
     let rules = service.and_then(|service| service.placement_spec(task.revision));
-    let (Some(service), Some(rules), Some(next)) = (service, rules, &inspection.best_other) else {
+    let (Some(service), Some(rules), Some(next)) = (service, rules, &inspection.best_other_node)
+    else {
         return Vec::new();
     };
     // The counts exclude the task itself, so a higher count on its current node means that a move improves the balance.
@@ -91,15 +96,17 @@ fn for_obstacle(
     let node = nodes.first().map_or("NODE", |node| node.name.as_str());
     Some(match obstacle {
         PlacementObstacle::Constraint(index) => {
-            constraint(spec.placement.constraints.get(index)?, service)
+            for_constraint(spec.placement.constraints.get(index)?, service)
         }
         PlacementObstacle::Cpu => match tally.max_free.cpu_nanos / 1_000_000 {
             0 => "free CPU: no node has any left".to_owned(),
-            _ => format!("lower --reserve-cpu to at most {}", cores(tally.max_free.cpu_nanos)),
+            _ => {
+                format!("lower --reserve-cpu to at most {}", format_cores(tally.max_free.cpu_nanos))
+            }
         },
         PlacementObstacle::Memory => match tally.max_free.memory_bytes {
             0 => "free memory: no node has any left".to_owned(),
-            max_free => format!("lower --reserve-memory to at most {}", bytes(max_free)),
+            max_free => format!("lower --reserve-memory to at most {}", format_bytes(max_free)),
         },
         PlacementObstacle::Generic(index) => {
             let (kind, _) = spec.generic.iter().nth(index)?;
@@ -191,7 +198,7 @@ fn for_full_networks(view: &State, spec: &TaskSpec) -> Option<String> {
 }
 
 /// Suggests how to satisfy or drop a constraint that the nodes do not meet.
-fn constraint(constraint: &Constraint, service: &str) -> String {
+fn for_constraint(constraint: &Constraint, service: &str) -> String {
     let drop_hint = format!(
         "drop the constraint: clusterctl service update --constraint-rm '{constraint}' {service}"
     );
@@ -256,7 +263,7 @@ mod tests {
 
     #[test]
     fn constraint_remedies_are_shell_quoted() {
-        let remedy = |text: &str| constraint(&text.parse().unwrap(), "web");
+        let remedy = |text: &str| for_constraint(&text.parse().unwrap(), "web");
         assert!(remedy("node.labels.rack==a").ends_with("--label-add rack=a NODE"));
         assert!(remedy("node.labels.rack==a && b").ends_with("--label-add 'rack=a && b' NODE"));
         assert!(remedy("node.labels.rack==it's").ends_with("--label-add 'rack=it'\\''s' NODE"));

@@ -123,7 +123,7 @@ fn record_started(after: &State, task: &Task, before: Option<&Task>, forecast: &
     if before.is_none_or(|before| before.node.is_some()) {
         let reason = task.status.details.message.clone();
         let mut reason = reason.unwrap_or_else(|| "waits for a node".into());
-        let old = task.extras.beside.and_then(|old| after.task(old));
+        let old = task.extras.overlaps_with.and_then(|old| after.task(old));
         if old.is_some_and(Task::fills_slot) {
             reason = format!("stays until another node can take it: {reason}").into();
         } else if before.is_some() {

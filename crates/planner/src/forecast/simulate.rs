@@ -22,7 +22,7 @@ pub(super) struct ClusterSimulation {
     last_planned: State,
     now_ms: u64,
     end_ms: u64,
-    index: u64,
+    log_index: u64,
     ids: IdGenerator,
     wake_at_ms: Option<u64>,
     truncated: bool,
@@ -35,7 +35,7 @@ impl ClusterSimulation {
             last_planned: view.clone(),
             now_ms,
             end_ms: now_ms.saturating_add(MAX_SIMULATED_MS),
-            index: FIRST_INDEX,
+            log_index: FIRST_INDEX,
             ids: IdGenerator::new(seed),
             wake_at_ms: None,
             truncated: false,
@@ -50,9 +50,9 @@ impl ClusterSimulation {
         self.truncated
     }
 
-    pub fn command(&mut self, command: &Command) -> Result<(), ApplyError> {
-        self.index += 1;
-        cluster_model::apply(&mut self.state, self.index, command).reply.map(|_| ())
+    pub fn apply_command(&mut self, command: &Command) -> Result<(), ApplyError> {
+        self.log_index += 1;
+        cluster_model::apply(&mut self.state, self.log_index, command).reply.map(|_| ())
     }
 
     /// Alternates between planning and simulating the workers until the state converges or a limit is reached.
@@ -99,7 +99,7 @@ impl ClusterSimulation {
         }
         let command = Command::Plan { at_ms: self.now_ms, changes: plan.changes };
         // Plans are not refused as a whole.
-        let _ = self.command(&command);
+        let _ = self.apply_command(&command);
         true
     }
 
@@ -122,7 +122,7 @@ impl ClusterSimulation {
         // Reports are not refused as a whole.
         let has_reports = !reports.is_empty();
         if has_reports {
-            let _ = self.command(&Command::RecordStatus { reports });
+            let _ = self.apply_command(&Command::RecordStatus { reports });
         }
         self.complete_transfers(&ready) || has_reports
     }
@@ -141,7 +141,7 @@ impl ClusterSimulation {
                 continue;
             }
             arrived = true;
-            let _ = self.command(&Command::RecordVolumes {
+            let _ = self.apply_command(&Command::RecordVolumes {
                 node,
                 copied,
                 discarded: Vec::new(),

@@ -49,7 +49,7 @@ pub(super) fn assess(view: &StageView<'_>, progress: &RolloutProgress<'_>) -> Ca
     let mut healthy = 0;
     let mut until_ms = 0;
     for status in canary_slots(view, progress) {
-        let Some(task) = status.up_to_date.filter(|task| task.is_serving()) else {
+        let Some(task) = status.up_to_date_task.filter(|task| task.is_serving()) else {
             return CanaryStatus::NotReady;
         };
         let monitor_ms = view.service.update_policy().monitor_ms;
@@ -83,5 +83,5 @@ fn canary_slots<'s, 'a>(
 
 /// Returns whether the slot has a task of the new revision, or has exhausted its attempts with that revision.
 pub(super) fn is_canary(view: &StageView<'_>, status: &SlotProgress<'_>) -> bool {
-    status.new_task(view).is_some() || status.is_exhausted(view)
+    status.task_from_update(view).is_some() || status.is_exhausted(view)
 }

@@ -72,8 +72,8 @@ fn is_rollout_failure(view: &StageView<'_>, task: &Task) -> bool {
     let ran_ms = status.at_ms.saturating_sub(status.started_at_ms);
     let failed_early =
         status.started_at_ms == 0 || ran_ms < view.service.update_policy().monitor_ms;
-    // If a task ran for a while before it became ready, only the worker knows when its monitor period began, so its
-    // gate result counts too.
+    // If a task ran for a while before it became ready, only the worker knows when its monitor period began. So a task
+    // also counts if the worker reports that it failed a gate, a check that the new tasks of a rollout must pass.
     ended
         && (failed_early || task.failed_gate())
         && task.revision == rollout.to

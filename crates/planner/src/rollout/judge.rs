@@ -38,7 +38,8 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
     }
     let mut rollout = stored.clone();
     if stored.progress_at_ms == 0 {
-        // The rollout was started or changed through another manager, whose clock may differ.
+        // A progress time of 0 marks a rollout that was just started or changed, possibly through a manager whose clock
+        // differs. Its timestamps are therefore reset to the leader's time.
         rollout.started_at_ms = view.now_ms;
         rollout.since_ms = view.now_ms;
         rollout.progress_at_ms = view.now_ms;
@@ -47,8 +48,8 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
     let progress = view.rollout_progress();
     let failed = u32::try_from(progress.failures().count()).unwrap_or(u32::MAX);
     rollout.failures = rollout.failures.max(failed);
-    if progress.done > rollout.done {
-        rollout.done = progress.done;
+    if progress.ready_slots > rollout.done {
+        rollout.done = progress.ready_slots;
         rollout.progress_at_ms = view.now_ms;
     }
     let policy = view.service.update_policy();
@@ -77,7 +78,7 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
 /// for which their new tasks must run counts from the recorded progress: without the record, every pass would see a new
 /// task as ready just now, and the old task would never stop.
 fn record_paused_progress(view: &StageView<'_>, stored: &Rollout, steps: &mut StageSteps) {
-    let done = view.rollout_progress().done.max(stored.done);
+    let done = view.rollout_progress().ready_slots.max(stored.done);
     // A pause by a user clears the time of the last progress.
     if done > stored.done || stored.progress_at_ms == 0 {
         propose_if_changed(
@@ -178,12 +179,12 @@ fn check_completion(view: &StageView<'_>, progress: &RolloutProgress<'_>) -> Com
     let mut until_ms = 0;
     for status in &progress.slots {
         // A replacement with the same revision as the old task belongs to a drain, not to the rollout.
-        let revision = status.existing.map(|existing| existing.revision);
+        let revision = status.existing_task.map(|existing| existing.revision);
         let replacement = status.slot.replacement().filter(|new| Some(new.revision) != revision);
         if status.outdated || replacement.is_some() {
             return CompletionStatus::Incomplete;
         }
-        match status.up_to_date {
+        match status.up_to_date_task {
             Some(task) if task.is_serving() => {
                 let monitor_ms = view.service.update_policy().monitor_ms;
                 let due_ms = upcoming_deadline(view.now_ms, progress.ready_since(task), monitor_ms);

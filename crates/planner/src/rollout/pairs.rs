@@ -114,7 +114,7 @@ fn update_action(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) 
         // A slot can hold only two tasks, so an unpromoted canary makes way for the drain's replacement, which has the
         // old revision. This stage runs before `drain`, which would hand the slot to any serving replacement. The
         // canary stays if it alone serves the slot, or if the old task is pinned to its node and cannot move.
-        let keeps_old_revision = canary && view.is_serving(old) && old.extras.target.is_none();
+        let keeps_old_revision = canary && view.is_serving(old) && old.extras.pinned_node.is_none();
         let takes_over = (new.is_serving() || is_ready) && !keeps_old_revision;
         return if takes_over { PairAction::HandOver } else { PairAction::Withdraw };
     }
@@ -128,7 +128,7 @@ fn update_action(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) 
     if !view.is_live(new) && !needs_replacement(view, slot, old) {
         return PairAction::Withdraw;
     }
-    if let Some(at_ms) = restart::delay::waits_until(view.state, new, view.now_ms) {
+    if let Some(at_ms) = restart::delay::delayed_until_ms(view.state, new, view.now_ms) {
         return PairAction::WaitUntil(at_ms);
     }
     if is_ready && may_advance(view) {

@@ -37,14 +37,14 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
         .iter()
         .filter(|status| status.outdated && may_start_update(view, status))
         .partition(|status| status.never_placed());
-    for old in unplaced.iter().filter_map(|status| status.existing) {
+    for old in unplaced.iter().filter_map(|status| status.existing_task) {
         if !steps.take_quota() {
             return;
         }
         replace_stop_first(view, old, TaskReason::ScaleUp, steps);
     }
     let mut next: Vec<(&Task, &SlotProgress<'_>)> =
-        waiting.into_iter().filter_map(|status| Some((status.existing?, status))).collect();
+        waiting.into_iter().filter_map(|status| Some((status.existing_task?, status))).collect();
     next.sort_unstable_by_key(|(old, _)| (view.is_live(old), old.is_serving(), old.slot));
     let permits = free_permits(view, progress, !next.is_empty(), steps);
     for (old, status) in next.into_iter().take(permits) {
@@ -65,7 +65,7 @@ fn may_start_update(view: &StageView<'_>, status: &SlotProgress<'_>) -> bool {
         return false;
     }
     let is_copying_data = |old| volumes::running_transfer(view.state, view.service, old).is_some();
-    if status.existing.is_some_and(is_copying_data) {
+    if status.existing_task.is_some_and(is_copying_data) {
         return false;
     }
     // A running task is not stopped for a revision that has exhausted its attempts, and is not moved by a drain and an
@@ -75,7 +75,7 @@ fn may_start_update(view: &StageView<'_>, status: &SlotProgress<'_>) -> bool {
             status.must_leave_node(view) && !updates_draining_task(view, &status.slot, old);
         is_worth_keeping(view, old) && (status.is_exhausted(view) || leaves)
     };
-    !status.existing.is_some_and(must_keep)
+    !status.existing_task.is_some_and(must_keep)
 }
 
 /// Returns the number of free permits. If slots are waiting for one, also schedules a wake-up for the next release, or
@@ -117,7 +117,7 @@ fn slot_permit(
         upcoming_deadline(view.now_ms, start_ms, duration_ms)
             .map_or(UpdatePermit::Free, UpdatePermit::HeldUntil)
     };
-    match (status.up_to_date, status.failure) {
+    match (status.up_to_date_task, status.failure) {
         (Some(task), _) if task.is_serving() => {
             until(progress.ready_since(task), delay_ms.max(progress.settle_ms))
         }
@@ -138,7 +138,8 @@ fn replace_stop_first(
     steps.set_desired(old, DesiredState::Shutdown, TaskReason::Update);
     let alive = view.state.tasks_of_slot(old.service, old.slot).any(Task::holds_resources);
     let desired = if alive { DesiredState::Ready } else { DesiredState::Running };
-    let task = NewTask { desired, target: old.extras.target, ..NewTask::new(old.slot, reason) };
+    let task =
+        NewTask { desired, target: old.extras.pinned_node, ..NewTask::new(old.slot, reason) };
     steps.create_task(view.service.revision, task);
 }
 
@@ -149,10 +150,10 @@ pub(super) fn create_replacement(
     active: &Task,
     steps: &mut StageSteps,
 ) {
-    let must_wait = !starts_before_stop(view) || slot.any_alive(Some(active.id));
+    let must_wait = !starts_before_stop(view) || slot.has_alive_task(Some(active.id));
     let task = NewTask {
         desired: if must_wait { DesiredState::Ready } else { DesiredState::Running },
-        target: active.extras.target,
+        target: active.extras.pinned_node,
         beside: Some(active.id),
         ..NewTask::new(active.slot, TaskReason::Update)
     };

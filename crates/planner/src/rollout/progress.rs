@@ -18,7 +18,7 @@ pub(crate) struct RolloutProgress<'a> {
     /// Time for which a new task must run before the next slot is updated.
     pub settle_ms: u64,
     /// The number of slots that serve with a task of the rollout.
-    pub done: u32,
+    pub ready_slots: u32,
     /// The task of the rollout that became ready last, and the time at which the leader saw that.
     last_ready: Option<(TaskId, u64)>,
 }
@@ -26,12 +26,12 @@ pub(crate) struct RolloutProgress<'a> {
 pub(crate) struct SlotProgress<'a> {
     pub slot: Slot<'a>,
     /// The result of [`Slot::active_or_ended_task`]. `None` if the slot has exhausted its attempts.
-    pub existing: Option<&'a Task>,
+    pub existing_task: Option<&'a Task>,
     /// The existing task must be replaced.
     pub outdated: bool,
     /// The task that matches the service's current spec: the existing task or its replacement. It may have ended
     /// without having a successor yet.
-    pub up_to_date: Option<&'a Task>,
+    pub up_to_date_task: Option<&'a Task>,
     /// The up-to-date task is serving on a node that is not down.
     pub healthy: bool,
     pub failure: Option<SlotFailure<'a>>,
@@ -48,9 +48,9 @@ impl<'a> RolloutProgress<'a> {
             .filter(|slot| view.is_occupied(slot))
             .map(|slot| SlotProgress::new(view, slot))
             // A slot cannot be updated while its node accepts no new tasks.
-            .filter(|status| !(status.outdated && global::is_frozen(view, &status.slot)))
+            .filter(|status| !(status.outdated && global::is_node_unavailable(view, &status.slot)))
             .collect();
-        let mut progress = Self { slots, settle_ms: 0, done: 0, last_ready: None };
+        let mut progress = Self { slots, settle_ms: 0, ready_slots: 0, last_ready: None };
         if let Some(rollout) = super::active_rollout(view) {
             progress.count_progress(view, rollout);
         }
@@ -75,9 +75,11 @@ impl<'a> RolloutProgress<'a> {
         let counts = |task: &&Task| {
             task.is_serving() && (rollout.kind == RolloutKind::Update || is_recent(task))
         };
-        let serving = self.slots.iter().filter_map(|status| status.new_task(view)).filter(counts);
-        self.done = u32::try_from(serving.clone().count()).unwrap_or(u32::MAX);
-        let at_ms = if self.done > rollout.done { view.now_ms } else { rollout.progress_at_ms };
+        let serving =
+            self.slots.iter().filter_map(|status| status.task_from_update(view)).filter(counts);
+        self.ready_slots = u32::try_from(serving.clone().count()).unwrap_or(u32::MAX);
+        let at_ms =
+            if self.ready_slots > rollout.done { view.now_ms } else { rollout.progress_at_ms };
         let last = serving.filter(|task| is_recent(task)).max_by_key(|task| task.version);
         self.last_ready = last.map(|task| (task.id, at_ms));
     }
@@ -113,9 +115,9 @@ impl<'a> SlotProgress<'a> {
                     && up_to_date.is_some_and(|task| task.revision == rollout.to)
             });
         Self {
-            existing,
+            existing_task: existing,
             outdated,
-            up_to_date,
+            up_to_date_task: up_to_date,
             healthy,
             failure: SlotFailure::from_slot(view, &slot),
             is_unproven,
@@ -125,8 +127,8 @@ impl<'a> SlotProgress<'a> {
 
     /// Returns the task that the update to the current revision created in this slot. An equivalent task of an older
     /// revision does not count, because it existed before.
-    pub fn new_task(&self, view: &StageView<'_>) -> Option<&'a Task> {
-        self.up_to_date.filter(|task| self.outdated || task.revision == view.service.revision)
+    pub fn task_from_update(&self, view: &StageView<'_>) -> Option<&'a Task> {
+        self.up_to_date_task.filter(|task| self.outdated || task.revision == view.service.revision)
     }
 
     /// Returns whether the current revision has no attempt left in this slot.
@@ -137,7 +139,7 @@ impl<'a> SlotProgress<'a> {
     /// Returns whether this slot of a new or scaled-up service has never had a node. Replacing its pending task loses
     /// nothing, and the slot is no evidence about the revision.
     pub fn never_placed(&self) -> bool {
-        self.existing.is_some_and(|task| {
+        self.existing_task.is_some_and(|task| {
             task.fills_slot() && task.node.is_none() && task.reason == TaskReason::ScaleUp
         })
     }
@@ -150,7 +152,7 @@ impl<'a> SlotProgress<'a> {
     /// revision works.
     pub fn waits_for_capacity(&self) -> bool {
         let ran = |task: &Task| task.status.started_at_ms > 0;
-        self.up_to_date.is_some_and(|up_to_date| {
+        self.up_to_date_task.is_some_and(|up_to_date| {
             if self.is_unproven {
                 return !self.outdated && self.never_placed() && is_unplaced(up_to_date);
             }
@@ -163,7 +165,7 @@ impl<'a> SlotProgress<'a> {
 
     /// Returns whether the drain stage must move the slot's task first.
     pub fn must_leave_node(&self, view: &StageView<'_>) -> bool {
-        self.existing.is_some_and(|existing| {
+        self.existing_task.is_some_and(|existing| {
             drain::move_reason(view.state, view.service, existing).is_some()
         })
     }

@@ -11,19 +11,19 @@ pub(crate) struct CandidateNode<'a> {
     /// A copy of the node's capacity, because it is read very often for all nodes.
     pub capacity: Resources,
     pub used: Resources,
-    pub tasks: u32,
+    pub task_count: u32,
     /// The share of `used` and `tasks` that belongs to tasks that are stopping.
-    pub stopping: Resources,
+    pub stopping_usage: Resources,
     pub stopping_tasks: u32,
     /// Tasks that wait for the capacity of the stopping tasks. That capacity is not given to other tasks.
     pub claims: Vec<IncomingTask<'a>>,
     /// The obstacle that keeps all tasks off the node, if there is one.
-    pub unusable: Option<PlacementObstacle>,
+    pub state_obstacle: Option<PlacementObstacle>,
 }
 
 impl<'a> CandidateNode<'a> {
     pub fn new(node: &'a Node, usage: ReservedUsage) -> Self {
-        Self { unusable: fit::node_state_obstacle(node), ..Self::new_usable(node, usage) }
+        Self { state_obstacle: fit::node_state_obstacle(node), ..Self::new_usable(node, usage) }
     }
 
     /// Creates the candidate for a node that is known to accept tasks.
@@ -32,11 +32,11 @@ impl<'a> CandidateNode<'a> {
             node,
             capacity: node.description.capacity,
             used: usage.reserved,
-            tasks: usage.tasks,
-            stopping: usage.stopping,
+            task_count: usage.tasks,
+            stopping_usage: usage.stopping,
             stopping_tasks: usage.stopping_tasks,
             claims: Vec::new(),
-            unusable: None,
+            state_obstacle: None,
         }
     }
 
@@ -54,8 +54,8 @@ impl<'a> CandidateNode<'a> {
     /// Returns the usage after all stopping tasks have ended and all claiming tasks have been placed.
     pub fn expected_usage(&self) -> Resources {
         let mut reserved = Resources {
-            cpu_nanos: self.used.cpu_nanos.saturating_sub(self.stopping.cpu_nanos),
-            memory_bytes: self.used.memory_bytes.saturating_sub(self.stopping.memory_bytes),
+            cpu_nanos: self.used.cpu_nanos.saturating_sub(self.stopping_usage.cpu_nanos),
+            memory_bytes: self.used.memory_bytes.saturating_sub(self.stopping_usage.memory_bytes),
         };
         for claim in &self.claims {
             add_resources(&mut reserved, claim.spec.reservations);
@@ -90,7 +90,7 @@ impl<'a> CandidateNode<'a> {
         request: PlacementRequest<'_>,
     ) -> Option<PlacementObstacle> {
         fit::pinning_obstacle(state, self.node.id, request)
-            .or(self.unusable)
+            .or(self.state_obstacle)
             .or_else(|| fit::capability_obstacle(state, self.node, request.spec))
             .or_else(|| fit::constraint_obstacle(self.node, request.spec))
             .or_else(|| self.resource_obstacle(request.spec))
@@ -99,14 +99,14 @@ impl<'a> CandidateNode<'a> {
 
     pub fn add_task(&mut self, spec: &TaskSpec) {
         add_resources(&mut self.used, spec.reservations);
-        self.tasks += 1;
+        self.task_count += 1;
     }
 
     /// Reserves CPU, memory and all other resources for a task that will be placed here later.
     pub fn reserve(&mut self, incoming: IncomingTask<'a>) {
         self.add_task(incoming.spec);
         // Claims are added to the usage that remains, so the task is counted as stopping to avoid counting it twice.
-        add_resources(&mut self.stopping, incoming.spec.reservations);
+        add_resources(&mut self.stopping_usage, incoming.spec.reservations);
         self.claims.push(incoming);
     }
 
@@ -115,16 +115,16 @@ impl<'a> CandidateNode<'a> {
         let reserved = spec.reservations;
         self.used.cpu_nanos = self.used.cpu_nanos.saturating_sub(reserved.cpu_nanos);
         self.used.memory_bytes = self.used.memory_bytes.saturating_sub(reserved.memory_bytes);
-        self.tasks = self.tasks.saturating_sub(1);
+        self.task_count = self.task_count.saturating_sub(1);
     }
 
     /// Updates the stopping usage after tasks on this node were set to stop.
     pub fn refresh_stopping(&mut self, usage: ReservedUsage) {
-        self.stopping = usage.stopping;
+        self.stopping_usage = usage.stopping;
         self.stopping_tasks = usage.stopping_tasks;
     }
 
-    pub fn free(&self) -> Resources {
+    pub fn free_resources(&self) -> Resources {
         let Resources { cpu_nanos, memory_bytes } = self.capacity;
         Resources {
             cpu_nanos: cpu_nanos.saturating_sub(self.used.cpu_nanos),

@@ -94,7 +94,7 @@ pub(crate) fn task_name(state: &State, task: &Task) -> String {
         Some(service) => service.spec.name.clone(),
         None => task.service.to_string(),
     };
-    match task.extras.target.and_then(|node| state.node(node)) {
+    match task.extras.pinned_node.and_then(|node| state.node(node)) {
         Some(node) => format!("{service}.{}", node.name),
         None => format!("{service}.{}", task.slot),
     }

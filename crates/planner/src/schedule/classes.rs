@@ -46,7 +46,7 @@ impl<'a> NodeClassCache<'a> {
     ) -> Vec<bool> {
         let mut matches = vec![true; nodes.len()];
         for constraint in constraints {
-            if is_unique(&constraint.key) {
+            if is_unique_per_node(&constraint.key) {
                 for (meets, candidate) in matches.iter_mut().zip(nodes) {
                     *meets = *meets && constraint.matches_node(candidate.node);
                 }
@@ -99,7 +99,7 @@ impl<'a> NodeClassCache<'a> {
 }
 
 /// Returns whether every node has a different value for the key, so that classes gain nothing.
-fn is_unique(key: &ConstraintKey) -> bool {
+fn is_unique_per_node(key: &ConstraintKey) -> bool {
     match key {
         ConstraintKey::NodeId | ConstraintKey::NodeHostname | ConstraintKey::NodeIp => true,
         ConstraintKey::NodeRole

@@ -45,7 +45,7 @@ impl<'a> TaskPlacer<'a> {
     }
 
     fn start_replacement_on(&mut self, old: &Task, home: &Node) {
-        let base = self.ids.next_base(1);
+        let base = self.ids.allocate_range(1);
         let new = NewTask {
             desired: DesiredState::Running,
             beside: Some(old.id),
@@ -68,7 +68,7 @@ fn movable_task<'s>(state: &'s State, owner: &Service, home: &Node) -> Option<&'
     let mut active = state.tasks_of_service(owner.id).filter(|task| task.fills_slot());
     let old = active.next().filter(|task| is_healthy(state, task))?;
     let was_tried =
-        state.tasks_of_slot(owner.id, old.slot).any(|t| t.extras.beside == Some(old.id));
+        state.tasks_of_slot(owner.id, old.slot).any(|t| t.extras.overlaps_with == Some(old.id));
     if active.next().is_some() || was_tried || state.is_outdated(owner, old) {
         return None;
     }

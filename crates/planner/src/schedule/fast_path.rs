@@ -59,7 +59,7 @@ pub(super) fn is_applicable(state: &State, group: &TaskGroup<'_>) -> bool {
         && !fit::has_extra_requirements(group.spec)
         && group.spec.min_worker_version() == ClusterVersion::V0_1
         && !group.spec.uses_volumes()
-        && group.tasks.iter().all(|task| task.extras.target.is_none())
+        && group.tasks.iter().all(|task| task.extras.pinned_node.is_none())
         && strategy(state, group.spec) == PlacementStrategy::Spread
 }
 
@@ -119,7 +119,7 @@ impl<'a> LeastLoadedNodes<'a> {
         };
         let Some((node, tasks)) = self.unvisited.next_if(sorts_earlier) else { return next };
         let entry = LoadEntry { tasks, node: node.id, index: self.visited.len() };
-        self.visited.push(CandidateNode::new_usable(node, self.view.usage(node.id)));
+        self.visited.push(CandidateNode::new_usable(node, self.view.node_usage(node.id)));
         self.latest = Some(entry);
         Some(entry)
     }
@@ -181,14 +181,14 @@ impl<'a> TaskPlacer<'a> {
         history_summary: &ServiceHistory,
         scanned: &mut usize,
     ) -> Option<LoadEntry> {
-        let avoided = if history_summary.has_history {
+        let avoided = if history_summary.has_ended_tasks {
             history::avoided_nodes(self.draft.state(), task, self.now_ms)
         } else {
             AvoidedNodes::default()
         };
         let AvoidedNodes { rejected, failed } = &avoided;
         let is_last_resort =
-            |node| rejected.contains(&node) || history_summary.failing.contains(&node);
+            |node| rejected.contains(&node) || history_summary.failing_nodes.contains(&node);
         let found = self.least_loaded.find_first(group.spec, replicas, scanned, |node| match () {
             () if is_last_resort(node) => NodeChoice::Skip,
             () if failed.contains(&node) => NodeChoice::Fallback,
@@ -197,7 +197,9 @@ impl<'a> TaskPlacer<'a> {
         match found {
             ScanResult::Found(entry) => return Some(entry),
             ScanResult::LimitReached => return None,
-            ScanResult::NotFound if rejected.is_empty() && history_summary.failing.is_empty() => {
+            ScanResult::NotFound
+                if rejected.is_empty() && history_summary.failing_nodes.is_empty() =>
+            {
                 return None;
             }
             ScanResult::NotFound => {}
@@ -235,7 +237,7 @@ impl LeastLoadedNodes<'_> {
         decide: impl Fn(NodeId) -> NodeChoice,
     ) -> ScanResult {
         let (mut last, mut steps, mut limit_reached) = (None, 0, false);
-        let is_encrypted = self.view.is_encrypted(spec);
+        let is_encrypted = self.view.uses_encrypted_network(spec);
         // Regardless of their load, nodes without a task of the service rank before nodes with one. The latter are
         // needed only if the scan reaches the end.
         let mut with_replicas = None;

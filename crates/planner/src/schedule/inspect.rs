@@ -19,11 +19,11 @@ pub(crate) struct PlacementInspection<'a> {
     pub tally: ObstacleTally<'a>,
     pub strategy: PlacementStrategy,
     /// Nodes that are a last resort because tasks of the revision keep failing there.
-    pub failing: Vec<&'a Node>,
+    pub failing_nodes: Vec<&'a Node>,
     /// The task's current node.
-    pub current: Option<RankedNode<'a>>,
+    pub current_node: Option<RankedNode<'a>>,
     /// The best of the other suitable nodes on which the service's tasks start.
-    pub best_other: Option<RankedNode<'a>>,
+    pub best_other_node: Option<RankedNode<'a>>,
 }
 
 /// A node with the values that determine its rank.
@@ -88,7 +88,7 @@ pub(crate) fn inspect_with<'a>(
         shares: ranking.shares(index),
         score: ranking.score(index, &nodes[index]),
         service_tasks: ranking.service_tasks(index),
-        tasks: nodes[index].tasks,
+        tasks: nodes[index].task_count,
         utilization: utilization_with(&nodes[index], spec),
     };
     // Nodes that rejected the revision, for example for lack of the image, must not be suggested.
@@ -97,9 +97,9 @@ pub(crate) fn inspect_with<'a>(
     });
     let rejected: BTreeSet<NodeId> = rejected.filter_map(|other| other.node).collect();
     let is_avoided =
-        |node: &Node| rejected.contains(&node.id) || ranking.failing.contains(&node.id);
-    let best_other = tally
-        .suitable
+        |node: &Node| rejected.contains(&node.id) || ranking.failing_nodes.contains(&node.id);
+    let best_other_node = tally
+        .suitable_nodes
         .iter()
         .filter_map(|node| node_index(&nodes, node.id))
         .filter(|index| Some(*index) != current && !is_avoided(nodes[*index].node))
@@ -108,13 +108,13 @@ pub(crate) fn inspect_with<'a>(
             let is_last = |ranked: &RankedNode<'_>| last_resort.contains(&ranked.node.id);
             is_last(first).cmp(&is_last(other)).then_with(|| first.compare(other))
         });
-    let failing = ranking.failing.iter().filter_map(|node| state.node(*node)).collect();
+    let failing_nodes = ranking.failing_nodes.iter().filter_map(|node| state.node(*node)).collect();
     let strategy = ranking.strategy();
     Some(PlacementInspection {
         strategy,
-        failing,
-        current: current.map(ranked_node),
-        best_other,
+        failing_nodes,
+        current_node: current.map(ranked_node),
+        best_other_node,
         tally,
     })
 }
@@ -127,13 +127,14 @@ pub(crate) fn describe_misfit(
     request: PlacementRequest<'_>,
     incoming: &[IncomingTask<'_>],
 ) -> Option<String> {
-    let mut candidate = CandidateNode::new(node, state.usage(node.id));
+    let mut candidate = CandidateNode::new(node, state.node_usage(node.id));
     incoming.iter().for_each(|task| candidate.reserve(*task));
     let tally = ObstacleTally::new(state, request, std::slice::from_ref(&candidate));
     let is_temporary = |kind: &PlacementObstacle| {
         matches!(kind, PlacementObstacle::VolumeMoving | PlacementObstacle::NoNetworkOwner)
     };
-    let obstacle = tally.nodes.keys().copied().find(|obstacle| !is_temporary(obstacle))?;
+    let obstacle =
+        tally.nodes_by_obstacle.keys().copied().find(|obstacle| !is_temporary(obstacle))?;
     Some(tally.describe_single(obstacle))
 }
 

@@ -90,17 +90,17 @@ pub(super) fn explain_no_node(
 ) -> PendingExplanation {
     let unbound = without_leaving_data(state, request);
     let tally = ObstacleTally::new(unbound.as_ref().unwrap_or(state), request, nodes);
-    if nodes.is_empty() && request.task.extras.target.is_none() {
+    if nodes.is_empty() && request.task.extras.pinned_node.is_none() {
         return PendingExplanation::new(
             PendingReason::Nodes,
             format!("{NO_NODE_PREFIX}: the cluster has no workers"),
         );
     }
     let clauses = tally
-        .nodes
+        .nodes_by_obstacle
         .iter()
         .map(|(obstacle, nodes)| tally.describe_with_count(*obstacle, nodes.len()));
-    let pinned = request.task.extras.target.map(|target| match state.node(target) {
+    let pinned = request.task.extras.pinned_node.map(|target| match state.node(target) {
         Some(node) => format!("it is for {} alone", node.name),
         None => "the node it is for was removed".to_owned(),
     });
@@ -117,7 +117,7 @@ pub(super) fn explain_no_node(
     let move_hint = is_split.then(|| "`clusterctl volume move` brings them together".to_owned());
     let owner = request.spec.container.options.network_owner();
     let lacks_owner =
-        first.is_some() && tally.nodes.contains_key(&PlacementObstacle::NoNetworkOwner);
+        first.is_some() && tally.nodes_by_obstacle.contains_key(&PlacementObstacle::NoNetworkOwner);
     let home = first.and_then(|home| state.node(home)).filter(|_| lacks_owner && !is_split);
     let colocate_hint = owner.zip(home).map(|(owner, home)| {
         format!("the constraint node.hostname=={} brings {owner} there", home.name)
@@ -129,7 +129,7 @@ pub(super) fn explain_no_node(
     let clauses: Vec<String> = reasons.chain(colocate_hint).collect();
     let volume_reason = state.volume_homes(request).next().map(|_| PendingReason::Volume);
     let reason = tally
-        .nodes
+        .nodes_by_obstacle
         .keys()
         .copied()
         .map(pending_reason)
@@ -162,9 +162,9 @@ pub(crate) struct ObstacleTally<'a> {
     state: &'a State,
     request: PlacementRequest<'a>,
     /// Nodes that the task's target or the location of its data rules out are omitted.
-    pub nodes: BTreeMap<PlacementObstacle, Vec<&'a Node>>,
+    pub nodes_by_obstacle: BTreeMap<PlacementObstacle, Vec<&'a Node>>,
     /// The nodes that can accept the task.
-    pub suitable: Vec<&'a Node>,
+    pub suitable_nodes: Vec<&'a Node>,
     /// The largest free amounts among the nodes that have too little of a resource.
     pub max_free: Resources,
     pub max_free_generic: u64,
@@ -179,14 +179,14 @@ impl<'a> ObstacleTally<'a> {
         let mut tally = Self {
             state,
             request,
-            nodes: BTreeMap::new(),
-            suitable: Vec::new(),
+            nodes_by_obstacle: BTreeMap::new(),
+            suitable_nodes: Vec::new(),
             max_free: Resources::default(),
             max_free_generic: 0,
         };
         for candidate in nodes {
             match candidate.obstacle(state, request) {
-                None => tally.suitable.push(candidate.node),
+                None => tally.suitable_nodes.push(candidate.node),
                 Some(PlacementObstacle::PinnedElsewhere | PlacementObstacle::VolumeElsewhere) => {}
                 Some(obstacle) => tally.add(obstacle, candidate),
             }
@@ -214,8 +214,8 @@ impl<'a> ObstacleTally<'a> {
     }
 
     fn add(&mut self, obstacle: PlacementObstacle, candidate: &CandidateNode<'a>) {
-        self.nodes.entry(obstacle).or_default().push(candidate.node);
-        let (free, max_free) = (candidate.free(), &mut self.max_free);
+        self.nodes_by_obstacle.entry(obstacle).or_default().push(candidate.node);
+        let (free, max_free) = (candidate.free_resources(), &mut self.max_free);
         match obstacle {
             PlacementObstacle::Cpu => max_free.cpu_nanos = max_free.cpu_nanos.max(free.cpu_nanos),
             PlacementObstacle::Memory => {
@@ -223,7 +223,7 @@ impl<'a> ObstacleTally<'a> {
             }
             PlacementObstacle::Generic(index) => {
                 if let Some((kind, _)) = self.request.spec.generic.iter().nth(index) {
-                    let free = fit::free_generic(self.state, candidate.node, kind);
+                    let free = fit::free_generic_resource(self.state, candidate.node, kind);
                     self.max_free_generic = self.max_free_generic.max(free);
                 }
             }
@@ -265,13 +265,13 @@ impl<'a> ObstacleTally<'a> {
             }
             PlacementObstacle::Cpu => format!(
                 "{has} insufficient CPU (wants {}, {at_most}{} free)",
-                cores(spec.reservations.cpu_nanos),
-                cores(self.max_free.cpu_nanos)
+                format_cores(spec.reservations.cpu_nanos),
+                format_cores(self.max_free.cpu_nanos)
             ),
             PlacementObstacle::Memory => format!(
                 "{has} insufficient memory (wants {}, {at_most}{} free)",
-                bytes(spec.reservations.memory_bytes),
-                bytes(self.max_free.memory_bytes)
+                format_bytes(spec.reservations.memory_bytes),
+                format_bytes(self.max_free.memory_bytes)
             ),
             PlacementObstacle::Generic(index) => match spec.generic.iter().nth(index) {
                 Some((kind, requested)) => format!(
@@ -340,14 +340,14 @@ impl<'a> ObstacleTally<'a> {
 }
 
 /// Formats CPU nanocores as a decimal number of cores.
-pub(crate) fn cores(nanos: u64) -> String {
+pub(crate) fn format_cores(nanos: u64) -> String {
     let thousandths = nanos / 1_000_000;
     let text = format!("{}.{:03}", thousandths / 1000, thousandths % 1000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
 /// Formats a size and rounds it down, because the text may advise the user which size fits.
-pub(crate) fn bytes(bytes: u64) -> String {
+pub(crate) fn format_bytes(bytes: u64) -> String {
     const KIB: u64 = 1024;
     match bytes {
         0 => "0 MiB".to_owned(),

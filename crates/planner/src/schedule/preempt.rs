@@ -41,8 +41,9 @@ pub(super) fn outranks(priority: u8, other: u8) -> bool {
 pub(super) fn may_preempt(task: &Task) -> bool {
     // A replacement that is only prepared will inherit the old task's capacity, unless it moves to another node.
     let goes_elsewhere = matches!(task.reason, TaskReason::Reschedule(_));
-    let inherits_capacity =
-        task.desired == DesiredState::Ready && task.extras.beside.is_some() && !goes_elsewhere;
+    let inherits_capacity = task.desired == DesiredState::Ready
+        && task.extras.overlaps_with.is_some()
+        && !goes_elsewhere;
     task.restarts < MAX_PREEMPTOR_RESTARTS && !inherits_capacity
 }
 
@@ -101,7 +102,7 @@ impl<'a> TaskPlacer<'a> {
         self.victims_left = self.victims_left.saturating_sub(victims.len());
         self.evict(&victims);
         let node = self.nodes[index].node;
-        self.nodes[index].refresh_stopping(self.draft.state().usage(node.id));
+        self.nodes[index].refresh_stopping(self.draft.state().node_usage(node.id));
         self.nodes[index].claims.push(group.incoming_task());
         if pinned_node.is_none()
             && let Some((cost, _)) = self.select_victims(group, request, index)
@@ -193,12 +194,12 @@ impl<'a> TaskPlacer<'a> {
                 reason: reason.clone(),
                 not_before_ms: task.extras.not_before_ms,
                 restarts: task.restarts,
-                target: task.extras.target,
+                target: task.extras.pinned_node,
                 beside: None,
             });
         }
         for ((service, revision), tasks) in successors {
-            let base = self.ids.next_base(tasks.len() as u64);
+            let base = self.ids.allocate_range(tasks.len() as u64);
             changes.push(PlanStep::CreateTasks { service, revision, base, tasks });
         }
         changes.into_iter().for_each(|change| self.draft.push(change));
@@ -260,7 +261,7 @@ impl VictimSearch<'_, '_> {
                             .get(&task.service)
                             .is_some_and(|budgets_left| *budgets_left > 0)
                 });
-                within_budget && !chosen.contains(i) && self.gain(*i) > 0
+                within_budget && !chosen.contains(i) && self.freed_share(*i) > 0
             };
             let remaining: Vec<usize> = (0..self.preemptible.len()).filter(allowed).collect();
             let lowest = remaining.iter().map(|i| self.preemptible[*i].priority).min()?;
@@ -273,8 +274,8 @@ impl VictimSearch<'_, '_> {
             };
             let next = tier()
                 .filter(enough)
-                .min_by_key(|i| self.size(*i))
-                .or_else(|| tier().max_by_key(|i| (self.gain(*i), Reverse(*i))))?;
+                .min_by_key(|i| self.reserved_share(*i))
+                .or_else(|| tier().max_by_key(|i| (self.freed_share(*i), Reverse(*i))))?;
             chosen.push(next);
             let task = self.preemptible[next].task;
             if let Some(budgets_left) =
@@ -285,7 +286,8 @@ impl VictimSearch<'_, '_> {
             }
         }
         // Spare the victims that turn out to be unnecessary, starting with high-priority and large tasks.
-        chosen.sort_by_key(|i| Reverse((self.preemptible[*i].priority, self.size(*i), *i)));
+        chosen
+            .sort_by_key(|i| Reverse((self.preemptible[*i].priority, self.reserved_share(*i), *i)));
         let mut position = 0;
         while position < chosen.len() {
             let spared = chosen.remove(position);
@@ -315,7 +317,7 @@ impl VictimSearch<'_, '_> {
     }
 
     /// Returns how much of the requested resources a victim would free, as a sum of millionths.
-    fn gain(&self, i: usize) -> u128 {
+    fn freed_share(&self, i: usize) -> u128 {
         let (requested, reserved) = (self.request.spec, self.preemptible[i].spec);
         let fraction = |reserved: u64, requested: u64| match requested {
             0 => 0,
@@ -325,7 +327,7 @@ impl VictimSearch<'_, '_> {
             .host_ports
             .iter()
             .filter(|port| {
-                reserved.host_ports.iter().any(|reserved| reserved.port() == port.port())
+                reserved.host_ports.iter().any(|reserved| reserved.node_port() == port.node_port())
             })
             .count();
         let generic = requested.generic.iter().map(|(kind, requested)| {
@@ -338,7 +340,7 @@ impl VictimSearch<'_, '_> {
     }
 
     /// Returns the share of the node that a victim reserves, in millionths.
-    fn size(&self, i: usize) -> u128 {
+    fn reserved_share(&self, i: usize) -> u128 {
         let (capacity, reserved) = (self.candidate.capacity, self.preemptible[i].spec.reservations);
         let share =
             |reserved: u64, capacity: u64| u128::from(reserved) * PPM / u128::from(capacity.max(1));
@@ -358,7 +360,7 @@ impl VictimSearch<'_, '_> {
                 _ => budget_violations += 1,
             }
         }
-        let excess: u128 = chosen.iter().map(|i| self.size(*i)).sum();
+        let excess: u128 = chosen.iter().map(|i| self.reserved_share(*i)).sum();
         PreemptionCost {
             budget_violations,
             priority: chosen.iter().map(|i| self.preemptible[*i].priority).max().unwrap_or(0),

@@ -61,11 +61,11 @@ pub(super) struct NodeRanking<'a> {
     self_affinity: i32,
     tree: SpreadTree,
     /// Indexes of the nodes that were excluded for the whole group.
-    dropped: Vec<usize>,
+    excluded_nodes: Vec<usize>,
     /// Nodes that are a last resort because the revision keeps failing there.
-    pub failing: Vec<NodeId>,
+    pub failing_nodes: Vec<NodeId>,
     /// The service has tasks that have ended or are stopping.
-    pub has_history: bool,
+    pub has_ended_tasks: bool,
 }
 
 impl<'a> NodeRanking<'a> {
@@ -78,11 +78,12 @@ impl<'a> NodeRanking<'a> {
     ) -> Self {
         let spec = group.spec;
         let mut service_tasks = vec![0u32; nodes.len()];
-        let ServiceHistory { failing, has_history } = scan_siblings(state, group, now_ms, |node| {
-            if let Some(index) = node_index(nodes, node) {
-                service_tasks[index] += 1;
-            }
-        });
+        let ServiceHistory { failing_nodes: failing, has_ended_tasks: has_history } =
+            scan_siblings(state, group, now_ms, |node| {
+                if let Some(index) = node_index(nodes, node) {
+                    service_tasks[index] += 1;
+                }
+            });
         let (affinity_scores, self_affinity) = score_affinities(state, group.service, spec, nodes);
         let mut ranking = Self {
             spec,
@@ -91,14 +92,14 @@ impl<'a> NodeRanking<'a> {
             affinity_scores,
             self_affinity,
             tree: SpreadTree::flat([].into()),
-            dropped: Vec::new(),
-            failing,
-            has_history,
+            excluded_nodes: Vec::new(),
+            failing_nodes: failing,
+            has_ended_tasks: has_history,
         };
         let Placement { constraints, spread_over: levels, .. } = &spec.placement;
         let mut meets = classes.match_constraints(constraints, nodes);
         if spec.min_worker_version() > ClusterVersion::V0_1
-            || state.is_encrypted(spec)
+            || state.uses_encrypted_network(spec)
             || state.uses_volume_objects(spec)
         {
             for (meets, candidate) in meets.iter_mut().zip(nodes) {
@@ -106,7 +107,8 @@ impl<'a> NodeRanking<'a> {
             }
         }
         let feasible = nodes.iter().enumerate().zip(&meets).filter_map(|((index, node), meets)| {
-            let fits = *meets && node.unusable.is_none() && node.resource_obstacle(spec).is_none();
+            let fits =
+                *meets && node.state_obstacle.is_none() && node.resource_obstacle(spec).is_none();
             fits.then(|| ranking.score(index, node))
         });
         ranking.tree = if levels.is_empty() {
@@ -122,9 +124,9 @@ impl<'a> NodeRanking<'a> {
     #[inline]
     pub fn score(&self, index: usize, candidate: &CandidateNode<'_>) -> NodeScore {
         let (primary, secondary) = match self.strategy {
-            PlacementStrategy::Spread => (self.service_tasks[index], candidate.tasks),
+            PlacementStrategy::Spread => (self.service_tasks[index], candidate.task_count),
             PlacementStrategy::BinPack => {
-                (u32::MAX - utilization_with(candidate, self.spec), u32::MAX - candidate.tasks)
+                (u32::MAX - utilization_with(candidate, self.spec), u32::MAX - candidate.task_count)
             }
         };
         let affinity = self.affinity_scores.get(index).copied().unwrap_or(0);
@@ -133,7 +135,7 @@ impl<'a> NodeRanking<'a> {
 
     /// Removes and returns the best node that `decide` accepts.
     pub fn pop_best(&mut self, decide: &mut dyn FnMut(usize) -> NodeChoice) -> Option<NodeScore> {
-        let dropped = &mut self.dropped;
+        let dropped = &mut self.excluded_nodes;
         self.tree.pop_best(&mut |index| {
             let verdict = decide(index);
             if matches!(verdict, NodeChoice::Exclude) {
@@ -159,8 +161,8 @@ impl<'a> NodeRanking<'a> {
 
     /// Puts an excluded node back, because it may fit one particular task.
     pub fn restore(&mut self, index: usize, candidate: &CandidateNode<'_>) {
-        if let Some(position) = self.dropped.iter().position(|dropped| *dropped == index) {
-            self.dropped.swap_remove(position);
+        if let Some(position) = self.excluded_nodes.iter().position(|dropped| *dropped == index) {
+            self.excluded_nodes.swap_remove(position);
             self.tree.push(self.score(index, candidate));
         }
     }
@@ -188,9 +190,9 @@ pub(super) fn strategy(state: &State, spec: &TaskSpec) -> PlacementStrategy {
 /// A summary of a service's ended tasks.
 pub(super) struct ServiceHistory {
     /// Nodes that are a last resort because the revision keeps failing there.
-    pub failing: Vec<NodeId>,
+    pub failing_nodes: Vec<NodeId>,
     /// The service has tasks that have ended or are stopping.
-    pub has_history: bool,
+    pub has_ended_tasks: bool,
 }
 
 /// Scans the tasks of a group's service. Calls `on_node` with the node of each active task, except the tasks that the
@@ -202,21 +204,21 @@ pub(super) fn scan_siblings(
     mut on_node: impl FnMut(NodeId),
 ) -> ServiceHistory {
     let mut failures = NodeFailureCounts::default();
-    let mut has_history = false;
+    let mut has_ended_tasks = false;
     let replaced: BTreeSet<TaskId> =
-        group.tasks.iter().filter_map(|task| task.extras.beside).collect();
+        group.tasks.iter().filter_map(|task| task.extras.overlaps_with).collect();
     for task in state.tasks_of_service(group.service) {
         if Some(task.id) == group.excluded_task {
             continue;
         }
         if !task.fills_slot() {
-            has_history = true;
+            has_ended_tasks = true;
             failures.record(task, group.revision, now_ms);
         } else if let Some(node) = task.node.filter(|_| !replaced.contains(&task.id)) {
             on_node(node);
         }
     }
-    ServiceHistory { failing: failures.into_failing_nodes(), has_history }
+    ServiceHistory { failing_nodes: failures.into_failing_nodes(), has_ended_tasks }
 }
 
 /// Returns the index of a node among the candidates, which are sorted by id.

@@ -1,10 +1,12 @@
 //! Topology spreading: a tree with one level for each spread label, whose leaves are heaps of nodes.
 //!
-//! The next task goes to the branch that is furthest below its share, which is proportional to the CPU capacity of the
-//! branch's usable nodes. Among the branches with capacity, that is the one with the smallest `(2 × tasks + 1) /
-//! weight` (the Sainte-Laguë method, which yields rounded shares). Tasks are placed one at a time, so a share never
-//! shrinks because the service grew, new tasks rebalance an uneven service as far as they can, and a full branch is
-//! skipped. Nodes without the label form one additional branch.
+//! Each branch has a share of the tasks that is proportional to its weight, the CPU capacity of its usable nodes. Nodes
+//! without the label form one additional branch.
+//!
+//! The next task goes to the branch that is furthest below its share. Among the branches with capacity, that is the
+//! branch with the smallest `(2 × tasks + 1) / weight` (the Sainte-Laguë method, which yields rounded shares). Tasks
+//! are placed one at a time, so a share never shrinks because the service grew, new tasks rebalance an uneven service
+//! as far as they can, and a full branch is skipped.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeSet, BinaryHeap};
@@ -93,24 +95,25 @@ impl SpreadTree {
         nodes: &[CandidateNode<'_>],
         scores: Vec<NodeScore>,
         service_tasks: &[u32],
-        meets: &[bool],
+        meets_constraints: &[bool],
     ) -> Self {
         let mut branches: Vec<SpreadBranch> =
             topology.parents.iter().copied().map(SpreadBranch::new).collect();
         let by_capacity = nodes
             .iter()
-            .zip(meets)
-            .filter(|(candidate, meets)| candidate.unusable.is_none() && **meets)
+            .zip(meets_constraints)
+            .filter(|(candidate, meets)| candidate.state_obstacle.is_none() && **meets)
             .all(|(candidate, _)| candidate.capacity.cpu_nanos > 0);
-        let entries = nodes.iter().zip(service_tasks).zip(&topology.leaf_of_node).zip(meets);
+        let entries =
+            nodes.iter().zip(service_tasks).zip(&topology.leaf_of_node).zip(meets_constraints);
         for (((candidate, tasks), leaf), _) in entries.filter(|(_, meets)| **meets) {
-            let weight = match candidate.unusable {
+            let weight = match candidate.state_obstacle {
                 None if by_capacity => candidate.capacity.cpu_nanos,
                 None => 1,
                 Some(_) => 0,
             };
             let is_unavailable = matches!(
-                candidate.unusable,
+                candidate.state_obstacle,
                 Some(
                     PlacementObstacle::Down
                         | PlacementObstacle::Drained

@@ -66,7 +66,7 @@ fn parts_of_owner(state: &State, volume: &str, part: PartName) -> Vec<PartAt> {
 }
 
 /// Selects the outcomes of a worker's report that the log records. A failure also ends the moves of the part's
-/// companions, and an arrival is left out until they have arrived too.
+/// companions. A completed move is left out until the moves of the companions have completed too.
 pub fn outcomes_to_record(state: &State, reported: &[TransferReport]) -> Vec<TransferReport> {
     let groups = LazyCell::new(|| PartGroups::from_state(state));
     let has_arrived = |transfer: &PartTransfer| {

@@ -28,7 +28,7 @@ fn unresolvable_host_is_polled_and_recorded_once() {
     leader.unresolvable_hosts.insert(APP.into());
     let index = leader.log_index;
     leader.run_for(10_000);
-    assert_eq!(leader.problem(APP), "no name; next look-up in 20 seconds");
+    assert_eq!(leader.certificate_problem(APP), "no name; next look-up in 20 seconds");
     leader.run_for(2 * HOUR - 10_000);
     assert_eq!((leader.job_times(AcmeJob::CheckDns).len(), leader.log_index), (240, index + 1));
     leader.unresolvable_hosts.clear();
@@ -47,11 +47,11 @@ fn failed_orders_back_off_or_follow_retry_after() {
         assert!((wait..wait + wait / 10).contains(&(pair[1] - pair[0])), "{times:?}");
     }
     leader.order_failure = Some(Some(4 * DAY + HOUR));
-    leader.change(CertificateChange::Retry { host: APP.into(), new_key: false });
+    leader.change_certificates(CertificateChange::Retry { host: APP.into(), new_key: false });
     leader.run_for(1);
-    assert_eq!(leader.problem(APP), "no way; next try in 4 days");
+    assert_eq!(leader.certificate_problem(APP), "no way; next try in 4 days");
     leader.now_ms -= 365 * DAY;
-    leader.memory.reset_timers();
+    leader.job_tracker.reset_timers();
     assert_eq!(leader.plan().jobs.len(), 1, "a back-off computed with a wrong clock is ignored");
 }
 
@@ -77,7 +77,7 @@ fn ca_renewal_window_is_followed_within_limits() {
     ] {
         let mut leader = leader_with_app_route();
         leader.run_for(1);
-        leader.step(APP, IssuanceStep::Window { start_ms: from, end_ms: to });
+        leader.apply_issuance_step(APP, IssuanceStep::Window { start_ms: from, end_ms: to });
         leader.run_for(90 * DAY);
         assert!(expected.contains(&leader.job_times(AcmeJob::Order)[1]), "{expected:?}");
     }
@@ -90,18 +90,22 @@ fn ca_rotation_replaces_even_late_stored_certificates() {
         key_pem: Secret::new(String::new()),
     };
     let mut leader = leader_with_app_route();
-    leader.change(CertificateChange::CreateCa(ca("old")));
+    leader.change_certificates(CertificateChange::CreateCa(ca("old")));
     leader.create_routed_service(2, &["early.internal"]);
     leader.run_for(1);
-    leader.change(CertificateChange::BeginCaRotation(ca("new")));
-    assert!(leader.plan().internal.is_empty(), "clients do not trust the new CA yet");
+    leader.change_certificates(CertificateChange::BeginCaRotation(ca("new")));
+    assert!(leader.plan().internal_ca_hosts.is_empty(), "clients do not trust the new CA yet");
     assert!(acme::warnings(&leader.state, leader.now_ms)[0].contains("rotate-ca --finish"));
 
     leader.create_routed_service(3, &["late.internal"]);
     let certificate = leader.new_certificate(CertificateSource::Internal).into();
-    leader.change(CertificateChange::FinishCaRotation { certificate_pem: "new".into() });
-    leader.step("late.internal", IssuanceStep::Issued { certificate, at_ms: leader.now_ms });
-    assert_eq!(leader.plan().internal, ["early.internal", "late.internal"]);
+    leader
+        .change_certificates(CertificateChange::FinishCaRotation { certificate_pem: "new".into() });
+    leader.apply_issuance_step(
+        "late.internal",
+        IssuanceStep::Issued { certificate, at_ms: leader.now_ms },
+    );
+    assert_eq!(leader.plan().internal_ca_hosts, ["early.internal", "late.internal"]);
     leader.run_for(1);
     assert_eq!(leader.job_times(AcmeJob::Order).len(), 1, "the public certificate is not replaced");
     assert!(acme::warnings(&leader.state, leader.now_ms).is_empty());
@@ -141,7 +145,7 @@ fn unrouted_certificate_is_kept_until_expiry() {
     leader.run_for(DAY);
     leader.remove_service(1);
     leader.run_for(88 * DAY);
-    assert!(leader.state.certificates().served_for(APP).is_some());
+    assert!(leader.state.certificates().served_certificate(APP).is_some());
     leader.run_for(2 * DAY);
     assert_eq!(
         (leader.state.certificates().issuances().count(), leader.job_times(AcmeJob::Order).len()),
@@ -157,21 +161,23 @@ fn lookups_are_rate_limited_without_delaying_new_hosts() {
         leader.create_routed_service(id, hosts);
     }
     let dns = DnsProblem { problem: "no".into(), since_ms: START_MS };
-    hosts.iter().for_each(|host| leader.step(host, IssuanceStep::LookedUp(Some(dns.clone()))));
+    hosts.iter().for_each(|host| {
+        leader.apply_issuance_step(host, IssuanceStep::LookedUp(Some(dns.clone())))
+    });
     leader.unresolvable_hosts = hosts.into_iter().collect();
     leader.run_for(3000);
     assert_eq!(leader.job_log.len(), 3 * MAX_DNS_CHECKS);
     leader.create_routed_service(1000, &[APP]);
     leader.run_for(1);
-    assert!(leader.state.certificates().served_for(APP).is_some());
+    assert!(leader.state.certificates().served_certificate(APP).is_some());
 }
 
 #[test]
 fn unavailable_ca_delays_orders_for_all_hosts() {
     let mut leader = AcmeLeader::new();
     leader.create_routed_service(1, &[APP, "b.example.com"]);
-    leader.memory.start_job(APP, AcmeJob::Order, START_MS);
-    leader.memory.finish_job(&leader.state, APP, AcmeJobOutcome::CaFailed, START_MS);
+    leader.job_tracker.start_job(APP, AcmeJob::Order, START_MS);
+    leader.job_tracker.finish_job(&leader.state, APP, AcmeJobOutcome::CaFailed, START_MS);
     leader.run_for(MINUTE);
     assert_eq!(leader.job_times(AcmeJob::Order), [10_000, 10_000]);
 }
@@ -181,12 +187,17 @@ fn interrupted_orders_back_off_exponentially() {
     let mut leader = leader_with_app_route();
     let mut delays = Vec::new();
     for _ in 0..11 {
-        leader.memory.start_job(APP, AcmeJob::Order, leader.now_ms);
-        leader.memory.finish_job(&leader.state, APP, AcmeJobOutcome::Interrupted, leader.now_ms);
+        leader.job_tracker.start_job(APP, AcmeJob::Order, leader.now_ms);
+        leader.job_tracker.finish_job(
+            &leader.state,
+            APP,
+            AcmeJobOutcome::Interrupted,
+            leader.now_ms,
+        );
         let wake_at_ms = leader.plan().wake_at_ms.expect("a retry is scheduled");
         delays.push((wake_at_ms - std::mem::replace(&mut leader.now_ms, wake_at_ms)) / 1000);
-        leader.memory.start_job(APP, AcmeJob::CheckDns, leader.now_ms);
-        leader.memory.finish_job(
+        leader.job_tracker.start_job(APP, AcmeJob::CheckDns, leader.now_ms);
+        leader.job_tracker.finish_job(
             &leader.state,
             APP,
             AcmeJobOutcome::DnsChecked { points_to_cluster: true },
@@ -207,13 +218,20 @@ fn lookup_interval_is_unaffected_by_many_routes() {
 
 fn upload_and_retire(leader: &mut AcmeLeader, host: &str, after_ms: u64) {
     let certificate = Some(leader.new_certificate(CertificateSource::Uploaded));
-    leader.change(CertificateChange::Upload { host: host.into(), certificate });
+    leader.change_certificates(CertificateChange::Upload { host: host.into(), certificate });
     leader.run_for(after_ms);
-    leader.change(CertificateChange::RetireUpload { host: host.into(), date_ms: leader.now_ms });
+    leader.change_certificates(CertificateChange::RetireUpload {
+        host: host.into(),
+        date_ms: leader.now_ms,
+    });
 }
 
 fn serving_source(leader: &AcmeLeader, host: &str) -> Option<CertificateSource> {
-    leader.state.certificates().served_for(host).map(|(_, certificate)| certificate.source.clone())
+    leader
+        .state
+        .certificates()
+        .served_certificate(host)
+        .map(|(_, certificate)| certificate.source.clone())
 }
 
 #[test]
@@ -254,7 +272,7 @@ fn withdrawing_retired_wildcard_affects_only_its_hosts() {
     leader.create_routed_service(2, &hosts[1..]);
     upload_and_retire(&mut leader, "*.example.com", MINUTE);
     upload_and_retire(&mut leader, hosts[2], MINUTE);
-    leader.change(CertificateChange::WithdrawUpload { host: "*.example.com".into() });
+    leader.change_certificates(CertificateChange::WithdrawUpload { host: "*.example.com".into() });
     assert_eq!(hosts.map(|host| serving_source(&leader, host).is_some()), [true, false, true]);
 }
 
@@ -271,7 +289,7 @@ fn compromised_certificate_is_revoked_once_after_replacement() {
     leader.run_for(MINUTE);
     leader.order_failure = Some(None);
     for _ in 0..2 {
-        leader.change(CertificateChange::ReplaceKey { host: APP.into() });
+        leader.change_certificates(CertificateChange::ReplaceKey { host: APP.into() });
         leader.run_for(HOUR);
         assert_eq!(acme::due_revocations(&leader.state).count(), 0);
     }
@@ -285,7 +303,7 @@ fn apply_event(leader: &mut AcmeLeader, event: u8, id: u64) {
     let hosts: Vec<_> = (0..8).map(|number| format!("{number}.{zone}")).collect();
     let owner = leader.state.routes_of_host(&hosts[0]).next().map(|(_, service)| service.id.0);
     let is_routed = owner.is_some();
-    let is_uploaded = leader.state.certificates().uploaded_for(&hosts[0]).is_some();
+    let is_uploaded = leader.state.certificates().uploaded_certificate(&hosts[0]).is_some();
     match event {
         0..3 if !is_routed => leader.create_routed_service(leader.log_index, &hosts),
         0 => owner.into_iter().for_each(|id| leader.remove_service(id)),
@@ -293,16 +311,22 @@ fn apply_event(leader: &mut AcmeLeader, event: u8, id: u64) {
         4 => leader.order_failure = leader.order_failure.xor(Some((id == 0).then_some(0))),
         5 => leader.set_acme_directory(&format!("https://{id}.example.com/directory")),
         6 if is_routed && !is_uploaded => {
-            leader.change(CertificateChange::Retry { host: hosts[0].clone(), new_key: id < 2 });
+            leader.change_certificates(CertificateChange::Retry {
+                host: hosts[0].clone(),
+                new_key: id < 2,
+            });
         }
         7 => {
             let certificate =
                 (!is_uploaded).then(|| leader.new_certificate(CertificateSource::Uploaded));
-            leader.change(CertificateChange::Upload { host: format!("*.{zone}"), certificate });
+            leader.change_certificates(CertificateChange::Upload {
+                host: format!("*.{zone}"),
+                certificate,
+            });
         }
         8 => {
             leader.now_ms += 1000;
-            leader.memory = AcmeJobTracker::default();
+            leader.job_tracker = AcmeJobTracker::default();
         }
         _ => {}
     }
@@ -329,9 +353,9 @@ proptest! {
         }
         let certificates = leader.state.certificates();
         let mut issued = 0;
-        for (route, _) in leader.state.routes().filter(|entry| certificates.uploaded_for(&entry.0.host).is_none()) {
-            prop_assert!(certificates.served_for(&route.host).is_some_and(|entry| entry.1.not_after_ms > leader.now_ms));
-            prop_assert_eq!(leader.problem(&route.host), "");
+        for (route, _) in leader.state.routes().filter(|entry| certificates.uploaded_certificate(&entry.0.host).is_none()) {
+            prop_assert!(certificates.served_certificate(&route.host).is_some_and(|entry| entry.1.not_after_ms > leader.now_ms));
+            prop_assert_eq!(leader.certificate_problem(&route.host), "");
             issued += 1;
         }
         prop_assert_eq!(certificates.issuances().count(), issued);

@@ -34,7 +34,7 @@ struct AlertWorld {
     warnings: Vec<ClusterWarning>,
     /// Messages that each target has received since the test last took them.
     received: BTreeMap<String, Vec<AlertMessage>>,
-    record_count: usize,
+    recorded_updates: usize,
     /// Name of a target to which no message is delivered.
     failing_target: &'static str,
     /// Whether workers send no reports, as during a slow image pull.
@@ -65,7 +65,7 @@ impl AlertWorld {
             last_id: 0,
             warnings: Vec::new(),
             received: BTreeMap::new(),
-            record_count: 0,
+            recorded_updates: 0,
             failing_target: "",
             workers_stalled: false,
         };
@@ -73,7 +73,7 @@ impl AlertWorld {
         world
     }
 
-    fn change(&mut self, change: AlertChange) {
+    fn change_alerts(&mut self, change: AlertChange) {
         let (change, at_ms) = (MonitoringChange::Alerts(change), self.now_ms);
         self.apply(Command::ChangeMonitoring { change, at_ms }).expect("accepted");
     }
@@ -90,7 +90,7 @@ impl AlertWorld {
             lines: 10,
             header_secret: None,
         });
-        self.change(AlertChange::Create { name: name.into(), spec });
+        self.change_alerts(AlertChange::Create { name: name.into(), spec });
     }
 
     fn create_service(&mut self, spec: ServiceSpec) -> ServiceId {
@@ -128,7 +128,7 @@ impl AlertWorld {
     /// Workers take two steps between evaluations, so that the evaluator sees tasks in intermediate states.
     fn run_in_steps(&mut self, seconds: u64, step_seconds: u64) {
         for _ in 0..seconds / step_seconds {
-            self.advance(step_seconds * 1000);
+            self.advance_time(step_seconds * 1000);
             self.uptime_ms += step_seconds * 1000;
             for _ in 0..2 {
                 self.run_planner();
@@ -155,14 +155,17 @@ impl AlertWorld {
             &mut next_id,
         );
         if let Some(record) = record {
-            self.record_count += 1;
-            self.change(AlertChange::Record(Box::new(record)));
+            self.recorded_updates += 1;
+            self.change_alerts(AlertChange::Record(Box::new(record)));
         }
         for outgoing in self.state.monitoring().alerts.outbox.clone() {
             let failing_target = self.failing_target;
             for target in outgoing.targets.into_iter().filter(|target| target != failing_target) {
                 self.received.entry(target.clone()).or_default().push((*outgoing.message).clone());
-                self.change(AlertChange::Delivered { target, message: Some(outgoing.message.id) });
+                self.change_alerts(AlertChange::Delivered {
+                    target,
+                    message: Some(outgoing.message.id),
+                });
             }
         }
     }
@@ -172,7 +175,7 @@ impl AlertWorld {
     }
 
     #[track_caller]
-    fn expect_one(&mut self, target: &str, phase: AlertPhase, kind: AlertKind) -> AlertMessage {
+    fn expect_message(&mut self, target: &str, phase: AlertPhase, kind: AlertKind) -> AlertMessage {
         let mut messages = self.take_messages(target);
         let actual: Vec<_> = messages
             .iter()

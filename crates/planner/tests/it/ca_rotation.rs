@@ -62,7 +62,7 @@ proptest! {
         let round_robin = nodes.iter().copied().cycle().take(nodes.len() * 3).map(|node| (node, true));
         let random = order.iter().map(|(node, plan)| (*node.get(&nodes), *plan));
         for (node, plan) in random.chain(round_robin) {
-            if let Some(rotation) = state.rotation() {
+            if let Some(rotation) = state.ca_rotation() {
                 let (started_at_ms, phase) = (rotation.started_at_ms, rotation.phase);
                 step(&mut state, SecurityCommand::ConfirmCa { node, started_at_ms, phase }).unwrap();
             }
@@ -74,7 +74,7 @@ proptest! {
                 prop_assert!(trusted_cas.starts_with("new"));
             }
         }
-        prop_assert!(state.rotation().is_none());
+        prop_assert!(state.ca_rotation().is_none());
         prop_assert_eq!(state.trusted_cas(), "new");
         prop_assert_eq!(cluster_planner::ca_rotation::plan(&state, 99), None);
     }

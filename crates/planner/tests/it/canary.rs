@@ -12,7 +12,7 @@ fn canary_world(canary: u32) -> (TestWorld, ServiceId) {
     spec.update.canary = canary;
     let web = world.create(1, spec);
     world.settle();
-    world.advance(10);
+    world.advance_time(10);
     (world, web)
 }
 
@@ -35,15 +35,15 @@ fn canaries_run_beside_old_tasks_until_promoted() {
         assert_eq!(world.state.task(task.id), Some(task), "no old task is touched");
     }
     // The rollout waits for promotion indefinitely.
-    world.advance(10_000_000);
+    world.advance_time(10_000_000);
     assert!(world.run_planner().is_empty());
-    world.rollout_action(web, RolloutAction::Promote).expect("promoted");
+    world.apply_rollout_action(web, RolloutAction::Promote).expect("promoted");
     world.settle_with_timers();
     assert_eq!(serving_counts(&world, web), (0, 3));
     assert_eq!(world.rollout(web).state, RolloutState::Completed);
     assert_eq!(world.slot_tasks(web).len(), 3);
     assert!(
-        world.rollout_action(web, RolloutAction::Promote).is_err(),
+        world.apply_rollout_action(web, RolloutAction::Promote).is_err(),
         "there is nothing left to promote"
     );
 }
@@ -56,7 +56,7 @@ fn new_slots_get_old_revision_before_promotion() {
     world.scale(web, 5);
     world.settle();
     assert_eq!(serving_counts(&world, web), (5, 1));
-    world.rollout_action(web, RolloutAction::Promote).expect("promoted");
+    world.apply_rollout_action(web, RolloutAction::Promote).expect("promoted");
     world.settle_with_timers();
     assert_eq!(serving_counts(&world, web), (0, 5));
 }
@@ -64,7 +64,7 @@ fn new_slots_get_old_revision_before_promotion() {
 #[test]
 fn auto_promotion_requires_healthy_canaries() {
     let (mut world, web) = canary_world(2);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = UNREADY_IMAGE.into();
         spec.update.auto_promote = true;
         spec.update.progress_deadline_ms = None;
@@ -110,7 +110,7 @@ fn rollback_withdraws_only_the_canaries() {
 #[test]
 fn failed_canary_is_counted_and_retried() {
     let (mut world, web) = canary_world(1);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = CRASH_IMAGE.into();
         spec.update.max_failure_ratio_ppm = 500_000;
     });
@@ -128,7 +128,7 @@ fn failed_canary_is_counted_and_retried() {
 fn canary_failures_above_ratio_pause_or_roll_back() {
     for (rollback, expected_revision) in [(false, 2), (true, 1)] {
         let (mut world, web) = canary_world(1);
-        world.update(web, |spec| {
+        world.update_service(web, |spec| {
             spec.task.container.image = CRASH_IMAGE.into();
             if rollback {
                 spec.update.failure_action = cluster_model::spec::FailureAction::Rollback;
@@ -147,10 +147,10 @@ fn manual_pause_keeps_the_canaries() {
     let (mut world, web) = canary_world(1);
     world.set_image(web, "web:2");
     world.settle_with_timers();
-    world.rollout_action(web, RolloutAction::Pause).expect("paused");
+    world.apply_rollout_action(web, RolloutAction::Pause).expect("paused");
     world.run_for(10_000);
     assert_eq!(serving_counts(&world, web), (3, 1));
-    world.rollout_action(web, RolloutAction::Resume).expect("resumed");
+    world.apply_rollout_action(web, RolloutAction::Resume).expect("resumed");
     world.settle_with_timers();
     assert_eq!(world.rollout(web).state, RolloutState::AwaitingPromotion);
 }
@@ -172,10 +172,10 @@ fn single_replica_with_canary(image: &str) -> (TestWorld, ServiceId) {
     spec.task.container.image = image.into();
     let web = world.create(1, spec);
     world.settle();
-    world.advance(10);
+    world.advance_time(10);
     world.join(NodeId(2), 1024 * MIB);
     // The pause keeps the canary off the old task's node.
-    world.availability(NodeId(1), NodeAvailability::Pause);
+    world.set_availability(NodeId(1), NodeAvailability::Pause);
     world.set_image(web, "web:2");
     world.settle_with_timers();
     assert_eq!(world.tasks_per_node(web), [1, 1]);
@@ -186,7 +186,7 @@ fn single_replica_with_canary(image: &str) -> (TestWorld, ServiceId) {
 #[test]
 fn drain_moves_the_old_revision_and_restarts_the_canary() {
     let (mut world, web) = single_replica_with_canary("web:1");
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     for _ in 0..30 {
         world.run_planner();
         assert!(world.serving_count(web, 1) >= 1, "the old revision serves throughout");
@@ -195,7 +195,7 @@ fn drain_moves_the_old_revision_and_restarts_the_canary() {
     world.settle_with_timers();
     assert_eq!((serving_counts(&world, web), world.tasks_per_node(web)), ((1, 1), vec![0, 2]));
     assert_eq!(world.rollout(web).state, RolloutState::AwaitingPromotion);
-    world.rollout_action(web, RolloutAction::Promote).expect("promoted");
+    world.apply_rollout_action(web, RolloutAction::Promote).expect("promoted");
     world.settle_with_timers();
     assert_eq!(serving_counts(&world, web), (0, 1));
     assert_eq!(world.rollout(web).state, RolloutState::Completed);
@@ -204,13 +204,13 @@ fn drain_moves_the_old_revision_and_restarts_the_canary() {
 #[test]
 fn promotion_completes_a_drain_if_the_old_revision_cannot_move() {
     let (mut world, web) = single_replica_with_canary("web:1");
-    world.availability(NodeId(2), NodeAvailability::Pause);
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(2), NodeAvailability::Pause);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     world.settle_with_timers();
     assert_eq!((serving_counts(&world, web), world.tasks_per_node(web)), ((1, 0), vec![1, 0]));
-    world.rollout_action(web, RolloutAction::Promote).expect("promoted");
+    world.apply_rollout_action(web, RolloutAction::Promote).expect("promoted");
     world.settle();
-    world.availability(NodeId(2), NodeAvailability::Active);
+    world.set_availability(NodeId(2), NodeAvailability::Active);
     world.settle_with_timers();
     assert_eq!((serving_counts(&world, web), world.tasks_per_node(web)), ((0, 1), vec![0, 1]));
 }
@@ -219,7 +219,7 @@ fn promotion_completes_a_drain_if_the_old_revision_cannot_move() {
 fn drain_keeps_canary_if_only_it_serves() {
     let (mut world, web) = single_replica_with_canary(UNREADY_IMAGE);
     let canary = world.serving_tasks(web)[0].id;
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     world.settle();
     assert_eq!((world.slot_task(web, 1).id, serving_counts(&world, web)), (canary, (0, 1)));
 }

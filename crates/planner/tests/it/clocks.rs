@@ -50,7 +50,7 @@ fn assert_takes_an_hour(setup: impl Fn() -> TestWorld, has_fired: impl Fn(&TestW
                 break;
             }
             assert!(minute < 200, "the timer never fires, clock jump of {offset_ms} ms");
-            world.advance(MINUTE_MS);
+            world.advance_time(MINUTE_MS);
         }
     }
 }
@@ -153,7 +153,7 @@ fn restart_backoff_ignores_clock_jumps() {
         let run_minutes = |world: &mut TestWorld, minutes: u64| {
             for _ in 0..minutes * 12 {
                 world.settle();
-                world.advance(5_000);
+                world.advance_time(5_000);
             }
         };
         run_minutes(&mut world, 10);
@@ -180,14 +180,14 @@ fn transfer_retry_ignores_clock_jumps() {
         world.settle();
         let home = world.slot_task(db, 1).node.expect("placed");
         world.disks.transfers_fail = true;
-        world.availability(home, NodeAvailability::Drain);
+        world.set_availability(home, NodeAvailability::Drain);
         world.settle();
         world.disks.transfers_fail = false;
         jump_clock(&mut world, offset_ms);
         let mut waited = 0;
         while world.serving_tasks(db).iter().all(|task| task.node == Some(home)) {
             world.settle();
-            world.advance(5_000);
+            world.advance_time(5_000);
             waited += 5;
         }
         assert!(waited <= 100, "{waited} s, clock jump of {offset_ms} ms");
@@ -208,7 +208,7 @@ fn exhausted_slot_stays_exhausted_after_clock_jump() {
         let web = world.create(1, web);
         world.settle_with_timers();
         jump_clock(&mut world, offset_ms);
-        world.update(web, |spec| spec.task.force_update = 1);
+        world.update_service(web, |spec| spec.task.force_update = 1);
         let count_creations = |world: &TestWorld| {
             let log = world.log.iter().filter_map(|command| match command {
                 Command::Plan { changes, .. } => Some(changes),
@@ -220,7 +220,7 @@ fn exhausted_slot_stays_exhausted_after_clock_jump() {
         let before = count_creations(&world);
         for _ in 0..100 {
             world.settle();
-            world.advance(10_000);
+            world.advance_time(10_000);
         }
         let added = count_creations(&world) - before;
         assert_eq!(added, 3, "tasks created, clock jump of {offset_ms} ms");

@@ -122,7 +122,7 @@ fn launches(world: &TestWorld) -> Vec<&Service> {
 fn advance_periods(world: &mut TestWorld, periods: u64, offset_ms: u64) {
     let period = 5 * MINUTE;
     let target = (world.now_ms / period + periods) * period + offset_ms;
-    world.advance(target - world.now_ms);
+    world.advance_time(target - world.now_ms);
     world.settle();
 }
 
@@ -133,7 +133,7 @@ fn schedule_launches_jobs_but_runs_no_tasks() {
     world.settle();
     assert!(launches(&world).is_empty() && world.tasks(parent).is_empty());
     assert_eq!(world.wake_at_ms, Some(1_200_000));
-    world.advance(200_000);
+    world.advance_time(200_000);
     world.settle();
     assert_eq!(launches(&world).len(), 1);
     assert_eq!(launches(&world)[0].run.outcome, JobOutcome::Succeeded);
@@ -158,19 +158,19 @@ fn two_leaders_launch_a_scheduled_time_once() {
     let mut world = TestWorld::with_nodes(1);
     create_cron_job(&mut world, |schedule| schedule.overlap = OverlapPolicy::Allow);
     world.settle();
-    world.advance(200_000);
-    let one =
+    world.advance_time(200_000);
+    let first_plan =
         cluster_planner::plan(&world.state, PlanScope::All, world.now_ms, &mut IdGenerator::new(1));
-    let two = cluster_planner::plan(
+    let second_plan = cluster_planner::plan(
         &world.state,
         PlanScope::All,
         world.now_ms + 7,
         &mut IdGenerator::new(2),
     );
-    assert!(matches!(one.changes[0], PlanStep::Launch { .. }), "{one:?}");
-    world.apply_plan(one.changes.clone());
-    world.apply_plan(two.changes);
-    world.apply_plan(one.changes);
+    assert!(matches!(first_plan.changes[0], PlanStep::Launch { .. }), "{first_plan:?}");
+    world.apply_plan(first_plan.changes.clone());
+    world.apply_plan(second_plan.changes);
+    world.apply_plan(first_plan.changes);
     world.settle();
     assert_eq!(launches(&world).len(), 1);
 }
@@ -238,7 +238,7 @@ fn overlap_policy_forbids_replaces_or_allows() {
     {
         let mut world = TestWorld::with_nodes(1);
         let parent = create_cron_job(&mut world, |schedule| schedule.overlap = overlap);
-        world.update(parent, |spec| spec.task.container.image = LONG_JOB_IMAGE.into());
+        world.update_service(parent, |spec| spec.task.container.image = LONG_JOB_IMAGE.into());
         world.settle();
         advance_periods(&mut world, 1, 0);
         let first = launches(&world)[0].id;
@@ -261,7 +261,7 @@ fn launch_history_is_limited_per_outcome() {
         advance_periods(&mut world, 1, 0);
     }
     assert_eq!(launches(&world).len(), 2);
-    world.update(parent, |spec| {
+    world.update_service(parent, |spec| {
         spec.task.container.image = BAD_IMAGE.into();
         spec.task.restart.condition = cluster_model::spec::RestartCondition::None;
     });
@@ -277,7 +277,7 @@ fn launch_history_is_limited_per_outcome() {
 fn removing_scheduled_service_removes_its_launches() {
     let mut world = TestWorld::with_nodes(1);
     let parent = create_cron_job(&mut world, |schedule| schedule.overlap = OverlapPolicy::Allow);
-    world.update(parent, |spec| spec.task.container.image = LONG_JOB_IMAGE.into());
+    world.update_service(parent, |spec| spec.task.container.image = LONG_JOB_IMAGE.into());
     world.settle();
     advance_periods(&mut world, 1, 0);
     advance_periods(&mut world, 1, 0);
@@ -293,8 +293,8 @@ fn changed_schedule_does_not_catch_up() {
     let mut world = TestWorld::with_nodes(1);
     let parent = create_cron_job(&mut world, |schedule| schedule.cron = "0 0 1 1 *".into());
     world.settle();
-    world.advance(3 * 3600 * 1000 + 90_000);
-    world.update(parent, |spec| {
+    world.advance_time(3 * 3600 * 1000 + 90_000);
+    world.update_service(parent, |spec| {
         spec.job.schedule = Some(schedule("0 * * * *", ""));
     });
     world.settle();
@@ -309,7 +309,7 @@ fn forecast_launches_no_scheduled_jobs() {
     let mut world = TestWorld::with_nodes(1);
     create_cron_job(&mut world, |schedule| schedule.overlap = OverlapPolicy::Allow);
     world.settle();
-    world.advance(6 * 60_000);
+    world.advance_time(6 * 60_000);
     world.run_planner();
     assert!(world.state.services().any(|service| service.parent.is_some()), "it was launched");
     let web = Arc::new(spec("web", 1));

@@ -16,7 +16,7 @@ fn create_service(world: &mut TestWorld, replicas: u32, disconnect: DisconnectPo
 
 fn lose_node(world: &mut TestWorld, node: u64) {
     world.disconnect(NodeId(node));
-    world.advance(LEASE_MS + 1);
+    world.advance_time(LEASE_MS + 1);
     world.settle();
 }
 
@@ -42,7 +42,7 @@ fn wait_policy_never_replaces_and_explains_why() {
     let id = create_service(&mut world, 2, DisconnectPolicy::Wait);
     let before: Vec<_> = world.tasks(id).iter().map(|task| task.id).collect();
     lose_node(&mut world, 2);
-    world.advance(24 * 3600 * 1000);
+    world.advance_time(24 * 3600 * 1000);
     world.settle();
     let waiting =
         world.slot_tasks(id).into_iter().find(|t| t.node == Some(NodeId(2))).expect("pending");
@@ -65,7 +65,7 @@ fn policy_change_or_node_removal_ends_the_wait() {
     let mut world = TestWorld::with_nodes(2);
     let id = create_service(&mut world, 2, DisconnectPolicy::Wait);
     lose_node(&mut world, 2);
-    world.update(id, |spec| spec.disconnect = DisconnectPolicy::Replace);
+    world.update_service(id, |spec| spec.disconnect = DisconnectPolicy::Replace);
     world.settle();
     assert_eq!(world.tasks_per_node(id), [2, 0]);
 
@@ -87,11 +87,11 @@ fn stop_after_replaces_only_after_the_fencing_deadline() {
     // The spec has a grace period of 10 s.
     let deadline_ms = world.now_ms + 20_000 + 10_000 + 5_000;
     assert_eq!(world.wake_at_ms, Some(deadline_ms));
-    world.advance(deadline_ms - 1 - world.now_ms);
+    world.advance_time(deadline_ms - 1 - world.now_ms);
     world.settle();
     assert_eq!(world.tasks_per_node(id), [1, 1]);
     assert_eq!(world.containers.len(), 1, "the worker has stopped the task by itself");
-    world.advance(1);
+    world.advance_time(1);
     world.settle();
     assert_eq!(world.tasks_per_node(id), [2, 0]);
     assert!(world.now_ms > disconnected_at_ms);
@@ -102,7 +102,7 @@ fn node_that_returns_in_time_keeps_its_tasks() {
     let mut world = TestWorld::with_nodes(2);
     let id = create_service(&mut world, 2, DisconnectPolicy::StopAfter { after_ms: 20_000 });
     lose_node(&mut world, 2);
-    world.advance(5_000);
+    world.advance_time(5_000);
     world.disconnected.clear();
     world.settle_with_timers();
     assert_eq!(world.tasks_per_node(id), [1, 1]);
@@ -146,14 +146,14 @@ fn undelivered_stop_after_timeout_is_not_trusted() {
         let mut world = TestWorld::with_nodes(2);
         let id = create_service(&mut world, 2, old_policy);
         lose_node(&mut world, 2);
-        world.update(id, |spec| spec.disconnect = DisconnectPolicy::StopAfter { after_ms });
+        world.update_service(id, |spec| spec.disconnect = DisconnectPolicy::StopAfter { after_ms });
         world.settle();
-        world.advance(stops_after_ms.unwrap_or(3_600_000));
+        world.advance_time(stops_after_ms.unwrap_or(3_600_000));
         world.settle();
         assert_eq!(world.tasks_per_node(id), [1, 1], "{old_policy:?}: the old task may still run");
         if stops_after_ms.is_some() {
             // Wait for the task's grace period plus a margin.
-            world.advance(16_000);
+            world.advance_time(16_000);
             world.settle();
             assert_eq!(world.tasks_per_node(id), [2, 0], "{old_policy:?}");
         }

@@ -34,7 +34,7 @@ impl SimulatedDisks {
                 );
                 let copy = self
                     .copies
-                    .entry((node, volume.copy(name, part_name, record.epoch)))
+                    .entry((node, volume.part_copy(name, part_name, record.epoch)))
                     .or_default();
                 let last = self.last_writes.entry((volume.id, part_name)).or_default();
                 assert!(
@@ -61,7 +61,7 @@ impl SimulatedDisks {
             .filter(|pending| !unreachable.contains(&pending.transfer.to))
         {
             let copy =
-                |epoch| outgoing.volume.copy(outgoing.volume_name, outgoing.part_name, epoch);
+                |epoch| outgoing.volume.part_copy(outgoing.volume_name, outgoing.part_name, epoch);
             let content = self.copies.get(&(node, copy(outgoing.part.epoch))).copied().unwrap_or(0);
             let (to, epoch) = (outgoing.transfer.to, outgoing.transfer.epoch);
             self.copies.insert((to, copy(epoch)), content);

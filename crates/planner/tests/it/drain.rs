@@ -23,7 +23,7 @@ fn drain_moves_tasks_one_at_a_time() {
     let mut world = TestWorld::with_nodes(2);
     let web = world.create(1, spec("web", 6));
     world.settle();
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     for _ in 0..60 {
         world.run_planner();
         assert!(world.serving_tasks(web).len() >= 6, "no task stops before its replacement serves");
@@ -35,7 +35,7 @@ fn drain_moves_tasks_one_at_a_time() {
     let moved = TaskReason::Reschedule(RescheduleCause::NodeDrained);
     assert_eq!(world.serving_tasks(web).iter().filter(|task| task.reason == moved).count(), 3);
     // Reactivating the node does not move tasks back.
-    world.availability(NodeId(1), NodeAvailability::Active);
+    world.set_availability(NodeId(1), NodeAvailability::Active);
     world.settle();
     assert_eq!(tasks_on_node(&world, web, 1), 0);
 }
@@ -47,7 +47,7 @@ fn drain_moves_different_services_in_parallel() {
         (1..=3).map(|id| world.create(id, spec(&format!("s{id}"), 2))).collect();
     world.settle();
     world.join(NodeId(2), 1 << 30);
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     world.run_planner();
     for service in services {
         assert_eq!(tasks_on_node(&world, service, 2), 1);
@@ -65,7 +65,7 @@ fn unplaceable_tasks_stay_and_drain_explains_why() {
     let web = world.create(1, spec("web", 3));
     world.settle();
     let before = serving_ids(&world, web);
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     world.settle();
     assert_eq!(serving_ids(&world, web), before);
     let explanation = explain::drain(&world.state, NodeId(1), world.now_ms);
@@ -82,11 +82,11 @@ fn unplaceable_tasks_stay_and_drain_explains_why() {
             && !explanation.contains("--force")
     );
     // Cancelling the drain leaves no replacement tasks behind.
-    world.availability(NodeId(1), NodeAvailability::Active);
+    world.set_availability(NodeId(1), NodeAvailability::Active);
     world.settle();
     assert_eq!((serving_ids(&world, web), world.slot_tasks(web).len()), (before, 3));
     // A node that joins unblocks the drain.
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     world.settle();
     world.join(NodeId(2), 1 << 30);
     world.settle();
@@ -102,13 +102,13 @@ fn unplaceable_replica_stops_within_the_disruption_budget() {
     web.task.placement.max_per_node = 1;
     let web = world.create(1, web);
     world.settle();
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     world.settle();
     assert_eq!(world.tasks_per_node(web), [0, 1, 1]);
-    world.availability(NodeId(2), NodeAvailability::Drain);
+    world.set_availability(NodeId(2), NodeAvailability::Drain);
     world.settle();
     assert_eq!(world.serving_tasks(web).len(), 2, "the second drain waits for the first");
-    world.availability(NodeId(1), NodeAvailability::Active);
+    world.set_availability(NodeId(1), NodeAvailability::Active);
     world.settle();
     assert_eq!(world.tasks_per_node(web), [1, 0, 1]);
 }
@@ -126,12 +126,12 @@ fn failing_replacement_keeps_the_old_task_serving() {
         let before = serving_ids(&world, web);
         let old_node = world.slot_task(web, 1).node.expect("placed");
         world.images_fixed = false;
-        world.availability(old_node, NodeAvailability::Drain);
+        world.set_availability(old_node, NodeAvailability::Drain);
         for _ in 0..100 {
             world.run_planner();
             // Only the other node's agent runs: that of the old task has nothing to report.
             world.step_agent(NodeId(3 - old_node.0));
-            world.advance(2_000);
+            world.advance_time(2_000);
         }
         assert_eq!(serving_ids(&world, web), before, "{image}");
         let explanation = explain::drain(&world.state, old_node, world.now_ms);
@@ -168,7 +168,7 @@ fn exclusive_task_stops_only_after_replacement_is_prepared() {
         let web = world.create(1, web);
         world.settle();
         let old = world.slot_task(web, 1).clone();
-        world.availability(old.node.expect("placed"), NodeAvailability::Drain);
+        world.set_availability(old.node.expect("placed"), NodeAvailability::Drain);
         let mut was_prepared = false;
         for _ in 0..20 {
             world.run_planner();
@@ -200,10 +200,10 @@ fn update_unblocks_drain_of_unplaceable_revision() {
         web.task.placement.constraints = vec!["node.labels.rack==a".parse().expect("parses")];
         let web = world.create(1, web);
         world.settle();
-        world.availability(NodeId(1), NodeAvailability::Drain);
+        world.set_availability(NodeId(1), NodeAvailability::Drain);
         world.settle();
         assert_eq!(world.serving_count(web, 1), 1);
-        world.update(web, |spec| {
+        world.update_service(web, |spec| {
             spec.task.placement.constraints.clear();
             spec.task.container.image = "web:2".into();
         });
@@ -224,14 +224,14 @@ fn task_move_survives_node_loss_and_leader_change() {
         let web = world.create(1, spec("web", 1));
         world.settle();
         let old = world.slot_task(web, 1).clone();
-        world.availability(old.node.expect("placed"), NodeAvailability::Drain);
+        world.set_availability(old.node.expect("placed"), NodeAvailability::Drain);
         world.run_planner();
         world.change_leader(99);
         let next =
             world.slot_tasks(web).into_iter().find(|task| task.id != old.id).expect("started");
         let lost = if lose_old { old.node } else { next.node };
         world.disconnect(lost.expect("placed"));
-        world.advance(LEASE_MS + 1);
+        world.advance_time(LEASE_MS + 1);
         world.settle_with_timers();
         assert_eq!((world.serving_tasks(web).len(), world.slot_tasks(web).len()), (1, 1));
         assert_eq!(tasks_on_node(&world, web, old.node.expect("placed").0), 0);
@@ -248,7 +248,7 @@ fn failing_tasks_do_not_block_a_drain() {
         world.run_planner();
         world.step_agents();
     }
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     for _ in 0..30 {
         world.run_planner();
         world.step_agents();
@@ -280,7 +280,7 @@ fn paused_node_keeps_tasks_and_accepts_none() {
     let mut world = TestWorld::with_nodes(2);
     let web = world.create(1, spec("web", 2));
     world.settle();
-    world.availability(NodeId(1), NodeAvailability::Pause);
+    world.set_availability(NodeId(1), NodeAvailability::Pause);
     world.scale(web, 4);
     world.settle();
     assert_eq!(world.tasks_per_node(web), [1, 3]);
@@ -301,10 +301,10 @@ fn larger_budget_moves_more_tasks_at_once() {
     spec.max_unavailable = CountOrPercent::Percent(25);
     let web = world.create(1, spec);
     world.settle();
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     world.run_planner();
     assert_eq!((world.serving_tasks(web).len(), world.slot_tasks(web).len()), (8, 10));
-    world.update(web, |spec| spec.max_unavailable = CountOrPercent::Count(3));
+    world.update_service(web, |spec| spec.max_unavailable = CountOrPercent::Count(3));
     world.run_planner();
     assert_eq!((world.serving_tasks(web).len(), world.slot_tasks(web).len()), (8, 11));
 }
@@ -314,14 +314,14 @@ fn stuck_replacement_blocks_drain_only_temporarily() {
     let mut world = TestWorld::with_nodes(2);
     let web = world.create(1, spec("web", 4));
     world.settle();
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     world.run_planner();
     // No agent runs, so the replacement never starts.
     assert_eq!(world.slot_tasks(web).len(), 5);
-    world.advance(599_000);
+    world.advance_time(599_000);
     world.run_planner();
     assert_eq!(world.slot_tasks(web).len(), 5);
-    world.advance(2_000);
+    world.advance_time(2_000);
     world.run_planner();
     assert_eq!((world.slot_tasks(web).len(), world.serving_tasks(web).len()), (6, 4));
 }
@@ -338,7 +338,7 @@ fn deadline_or_force_evicts_all_tasks() {
         if !force {
             assert_eq!(tasks_on_node(&world, web, 1), 3);
             assert_eq!(world.wake_at_ms, deadline_at_ms);
-            world.advance(60_000);
+            world.advance_time(60_000);
             world.run_planner();
         }
         assert_eq!(tasks_on_node(&world, web, 1), 0);
@@ -361,7 +361,7 @@ fn job_tasks_run_until_the_drain_deadline() {
     drain(&mut world, NodeId(1), DrainPolicy { deadline_at_ms, force: false });
     world.settle();
     assert_eq!(world.tasks_per_node(job), [1, 1], "left to finish");
-    world.advance(60_000);
+    world.advance_time(60_000);
     world.settle();
     assert_eq!(world.tasks_per_node(job), [0, 2]);
     assert!(world.serving_tasks(job).iter().all(|task| task.desired == DesiredState::Running));

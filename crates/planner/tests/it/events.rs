@@ -4,7 +4,7 @@ use cluster_model::event::EventCursor;
 use cluster_model::monitoring::MonitoringChange;
 use cluster_model::spec::{JobSchedule, OverlapPolicy, RestartCondition, ServiceMode};
 use cluster_model::{Command, NodeAvailability, NodeId};
-use cluster_planner::events::unrecorded;
+use cluster_planner::events::unrecorded_events;
 
 use crate::world::{BAD_IMAGE, LEASE_MS, TestWorld, spec};
 
@@ -17,26 +17,26 @@ fn world_with_events(nodes: u64) -> TestWorld {
 
 /// Records and returns the new events. Asserts that a second check, as another leader might run it, finds none.
 fn record_events(world: &mut TestWorld) -> Vec<String> {
-    let events = unrecorded(&world.state, NodeId(0), 1, world.now_ms);
+    let events = unrecorded_events(&world.state, NodeId(0), 1, world.now_ms);
     let texts = events.iter().map(ToString::to_string).collect();
     world.apply(Command::RecordEvents { events, at_ms: world.now_ms }).expect("accepted");
-    assert_eq!(unrecorded(&world.state, NodeId(0), 1, world.now_ms), []);
+    assert_eq!(unrecorded_events(&world.state, NodeId(0), 1, world.now_ms), []);
     texts
 }
 
 #[test]
 fn pending_tasks_emit_one_delayed_start_and_end_event() {
     let mut world = world_with_events(1);
-    world.availability(NodeId(1), NodeAvailability::Pause);
+    world.set_availability(NodeId(1), NodeAvailability::Pause);
     world.create(1, spec("web", 3));
     world.settle();
-    world.advance(4_000);
+    world.advance_time(4_000);
     assert_eq!(record_events(&mut world), [""; 0]);
-    world.advance(1_000);
+    world.advance_time(1_000);
     let texts = record_events(&mut world);
     assert!(texts.len() == 1 && texts[0].starts_with("web: 3 tasks wait: "), "{texts:?}");
     assert!(texts[0].contains("pause"), "{texts:?}");
-    world.availability(NodeId(1), NodeAvailability::Active);
+    world.set_availability(NodeId(1), NodeAvailability::Active);
     world.settle();
     assert_eq!(record_events(&mut world), ["web waits no longer"]);
 }
@@ -45,7 +45,7 @@ fn pending_tasks_emit_one_delayed_start_and_end_event() {
 fn storm_emits_start_and_end_events() {
     let mut world = world_with_events(4);
     (1..=3).for_each(|node| world.disconnect(NodeId(node)));
-    world.advance(LEASE_MS + 1);
+    world.advance_time(LEASE_MS + 1);
     world.settle();
     assert!(record_events(&mut world)[0].starts_with("storm: 3 of 4 nodes"));
     world.disconnected.clear();
@@ -58,7 +58,7 @@ fn drain_and_update_emit_events() {
     let mut world = world_with_events(2);
     let id = world.create(1, spec("web", 2));
     world.settle();
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     world.settle_with_timers();
     world.set_image(id, "web:2");
     world.settle_with_timers();
@@ -106,7 +106,7 @@ fn frequent_launch_events_are_aggregated() {
     });
     world.create(1, job);
     for _ in 0..30 {
-        world.advance(60_000);
+        world.advance_time(60_000);
         world.settle();
     }
     let events = world.state.events().unwrap().after(EventCursor::default());

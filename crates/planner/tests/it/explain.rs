@@ -124,7 +124,7 @@ fn placed_task_is_compared_with_next_best_node() {
         explanation.verdict.contains("node-3 would be chosen now: fewest tasks (0; node-1 has 2)"),
         "{explanation:?}"
     );
-    world.availability(NodeId(3), NodeAvailability::Pause);
+    world.set_availability(NodeId(3), NodeAvailability::Pause);
     let explanation = explain::task(&world.state, task, world.now_ms);
     assert!(
         explanation.verdict.contains("fewest tasks of the service (0; node-2 has 1)"),
@@ -191,16 +191,16 @@ fn drain_explains_its_remaining_tasks() {
 #[test]
 fn restart_is_recommended_if_it_rebalances_tasks() {
     let mut world = TestWorld::with_nodes(2);
-    world.availability(NodeId(2), NodeAvailability::Pause);
+    world.set_availability(NodeId(2), NodeAvailability::Pause);
     let web = world.create(1, spec("web", 4));
     world.settle();
-    world.availability(NodeId(2), NodeAvailability::Active);
+    world.set_availability(NodeId(2), NodeAvailability::Active);
     let remedies = |world: &TestWorld| -> Vec<String> {
         let tasks = world.slot_tasks(web).into_iter();
         tasks.flat_map(|task| explain::task(&world.state, task.id, world.now_ms).remedies).collect()
     };
     assert_eq!(remedies(&world), ["place its tasks anew: clusterctl service restart web"; 4]);
-    world.update(web, |spec| spec.task.force_update += 1);
+    world.update_service(web, |spec| spec.task.force_update += 1);
     world.settle_with_timers();
     assert_eq!(world.tasks_per_node(web), [2, 2]);
     assert!(remedies(&world).is_empty());

@@ -76,7 +76,7 @@ impl ClusterFault {
                 let _ = world.apply(Command::RemoveNode { id, force: true, at_ms });
             }
             Self::SetAvailability { node, availability } => {
-                world.availability(NodeId(node), availability)
+                world.set_availability(NodeId(node), availability)
             }
             Self::SetRack { node, is_rack_a: rack } => {
                 world.set_label(NodeId(node), "rack", if rack { "a" } else { "b" });
@@ -85,7 +85,7 @@ impl ClusterFault {
             Self::StepAgent { node } => {
                 world.step_agent(NodeId(node));
             }
-            Self::AdvanceTime { ms } => world.advance(ms),
+            Self::AdvanceTime { ms } => world.advance_time(ms),
         }
     }
 }

@@ -22,7 +22,7 @@ fn world_with_policy(replicas: u32, update: UpdatePolicy) -> (TestWorld, Service
     spec.ports = vec![PortSpec::new(80, 80), PortSpec::new(443, 443)];
     let web = world.create(1, spec);
     world.settle();
-    world.advance(10_000);
+    world.advance_time(10_000);
     (world, web)
 }
 
@@ -37,7 +37,7 @@ fn report_status(
     let task = world.slot_task(web, slot);
     let report = StatusReport {
         message: Some(message.into()),
-        readiness: task.status.readiness + 1,
+        readiness: task.status.readiness_seq + 1,
         ..StatusReport::new(task.id, state, world.now_ms)
     };
     let reports =
@@ -79,7 +79,7 @@ fn gate_requires_only_previously_working_checks_and_ports() {
 fn task_without_conditions_does_not_prove_health_check() {
     let (mut world, web) = world_with_policy(1, UpdatePolicy::default());
     let drained = world.slot_task(web, 1).node.expect("a node");
-    world.availability(drained, NodeAvailability::Drain);
+    world.set_availability(drained, NodeAvailability::Drain);
     world.run_for(10_000);
     assert!(world.tasks(web).iter().any(|task| task.status.state == ObservedState::Shutdown));
     report_status(&mut world, web, 1, ObservedState::Running, "unhealthy: exit code 127");
@@ -112,11 +112,11 @@ fn repeated_bad_releases_are_compared_with_last_good_one() {
     world.run_for(1_000);
     // Create more releases than a slot's task history retains.
     for _ in 0..7 {
-        world.update(web, |spec| spec.task.force_update += 1);
+        world.update_service(web, |spec| spec.task.force_update += 1);
         world.run_for(1_000);
     }
     assert!(newest_gate(&world, web).expect("a gate").requires_health);
-    world.update(web, |spec| spec.update.failure_action = FailureAction::Continue);
+    world.update_service(web, |spec| spec.update.failure_action = FailureAction::Continue);
     assert_eq!(newest_gate(&world, web), None);
 }
 
@@ -155,7 +155,7 @@ fn update_replaces_unready_tasks_first() {
     world.run_for(1_000);
     report_status(&mut world, web, 1, ObservedState::Running, "");
     world.run_for(3_000);
-    world.update(web, |spec| spec.task.force_update += 1);
+    world.update_service(web, |spec| spec.task.force_update += 1);
     world.run_for(3_000);
     assert_eq!((world.slot_task(web, 1).revision, world.slot_task(web, 2).revision), (2, 3));
 }
@@ -192,7 +192,7 @@ fn starting_old_task_does_not_lift_the_gate() {
 #[test]
 fn throttled_tasks_have_no_idle_timeout_and_rollbacks_require_only_ports() {
     let (mut world, web) = world_with_policy(1, UpdatePolicy::default());
-    world.update(web, |spec| spec.task.limits.cpu_nanos = 30_000_000);
+    world.update_service(web, |spec| spec.task.limits.cpu_nanos = 30_000_000);
     world.run_planner();
     assert_eq!(newest_gate(&world, web).expect("a gate").idle_timeout_ms, None);
     world.settle_with_timers();
@@ -243,7 +243,7 @@ fn loss_of_a_gated_task_does_not_complete_the_rollout() {
     world.set_image(web, UNREADY_IMAGE);
     world.run_for(1_000);
     let nodes: Vec<_> = world.state.nodes().map(|node| node.id).collect();
-    nodes.into_iter().for_each(|node| world.availability(node, NodeAvailability::Pause));
+    nodes.into_iter().for_each(|node| world.set_availability(node, NodeAvailability::Pause));
     world.exit_task(world.slot_task(web, 1).id, ObservedState::Lost);
     world.run_for(20_000);
     assert_eq!(world.rollout(web).state, RolloutState::Running);
@@ -252,7 +252,7 @@ fn loss_of_a_gated_task_does_not_complete_the_rollout() {
 #[test]
 fn update_with_scale_up_keeps_old_task_until_ready() {
     let (mut world, web) = world_with_policy(1, UpdatePolicy::default());
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.mode = ServiceMode::Replicated { replicas: 2 };
         spec.task.container.image = UNREADY_IMAGE.into();
     });
@@ -265,7 +265,7 @@ fn scale_down_removes_gated_tasks_first() {
     let (mut world, web) = world_with_policy(2, UpdatePolicy::default());
     world.set_image(web, UNREADY_IMAGE);
     world.run_for(1_000);
-    world.update(web, |spec| spec.mode = ServiceMode::Replicated { replicas: 1 });
+    world.update_service(web, |spec| spec.mode = ServiceMode::Replicated { replicas: 1 });
     world.run_planner();
     let removed = world.tasks(web).into_iter().filter(|task| task.desired == DesiredState::Remove);
     assert_eq!(removed.map(|task| task.slot).max(), Some(1));
@@ -275,10 +275,10 @@ fn scale_down_removes_gated_tasks_first() {
 fn placement_update_completes_despite_unplaceable_slot() {
     let (mut world, web) = world_with_policy(2, UpdatePolicy::default());
     let nodes: Vec<_> = world.state.nodes().map(|node| node.id).collect();
-    nodes.into_iter().for_each(|node| world.availability(node, NodeAvailability::Pause));
+    nodes.into_iter().for_each(|node| world.set_availability(node, NodeAvailability::Pause));
     world.exit_task(world.slot_task(web, 2).id, ObservedState::Lost);
     world.run_for(1_000);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.placement.constraints =
             vec!["node.labels.absent!=1".parse().expect("a constraint")];
     });

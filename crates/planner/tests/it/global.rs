@@ -31,11 +31,11 @@ fn drained_node_loses_its_task_without_replacement() {
     let mut world = TestWorld::with_nodes(3);
     let service = create_global_service(&mut world);
     world.settle();
-    world.availability(NodeId(2), NodeAvailability::Drain);
+    world.set_availability(NodeId(2), NodeAvailability::Drain);
     world.settle();
     assert_eq!(world.tasks_per_node(service), [1, 0, 1]);
     assert_eq!(world.tasks(service).len(), 2, "no history of the slot stays");
-    world.availability(NodeId(2), NodeAvailability::Active);
+    world.set_availability(NodeId(2), NodeAvailability::Active);
     world.settle();
     assert_eq!(world.tasks_per_node(service), [1, 1, 1]);
 }
@@ -45,7 +45,7 @@ fn paused_node_keeps_its_task_and_skips_updates() {
     let mut world = TestWorld::with_nodes(3);
     let service = create_global_service(&mut world);
     world.settle();
-    world.availability(NodeId(2), NodeAvailability::Pause);
+    world.set_availability(NodeId(2), NodeAvailability::Pause);
     world.set_image(service, "web:2");
     world.settle_with_timers();
     let revisions: Vec<u32> =
@@ -53,7 +53,7 @@ fn paused_node_keeps_its_task_and_skips_updates() {
     let paused = world.serving_tasks(service).into_iter().find(|t| t.node == Some(NodeId(2)));
     assert_eq!(paused.expect("still runs").revision, 1);
     assert_eq!(revisions.iter().filter(|revision| **revision == 2).count(), 2);
-    world.availability(NodeId(2), NodeAvailability::Active);
+    world.set_availability(NodeId(2), NodeAvailability::Active);
     world.settle_with_timers();
     assert!(world.serving_tasks(service).iter().all(|task| task.revision == 2));
 }
@@ -63,7 +63,7 @@ fn node_that_joins_paused_gets_no_task() {
     let mut world = TestWorld::with_nodes(1);
     let service = create_global_service(&mut world);
     world.join(NodeId(2), 1024 * MIB);
-    world.availability(NodeId(2), NodeAvailability::Pause);
+    world.set_availability(NodeId(2), NodeAvailability::Pause);
     world.settle();
     assert_eq!(world.tasks_per_node(service), [1, 0]);
 }
@@ -90,7 +90,7 @@ fn unreachable_node_gets_a_task_again_on_return() {
     let service = create_global_service(&mut world);
     world.settle();
     world.disconnect(NodeId(2));
-    world.advance(LEASE_MS + 1);
+    world.advance_time(LEASE_MS + 1);
     world.settle();
     assert_eq!(world.tasks_per_node(service), [1, 0]);
     assert_eq!(world.slot_tasks(service).len(), 1, "no task is pending either");
@@ -134,11 +134,11 @@ fn two_leaders_give_a_node_one_slot() {
     let mut world = TestWorld::new();
     world.join(NodeId(2), 1024 * MIB);
     let service = create_global_service(&mut world);
-    let one = world.compute_plan(PlanScope::All).changes;
+    let first_plan = world.compute_plan(PlanScope::All).changes;
     world.join(NodeId(1), 1024 * MIB);
-    let two = world.compute_plan(PlanScope::All).changes;
-    world.apply_plan(one);
-    world.apply_plan(two);
+    let second_plan = world.compute_plan(PlanScope::All).changes;
+    world.apply_plan(first_plan);
+    world.apply_plan(second_plan);
     assert_eq!(
         world.tasks_per_node(service),
         [0, 1],
@@ -154,7 +154,7 @@ fn unsatisfiable_constraint_stops_no_task() {
     let mut world = TestWorld::with_nodes(4);
     let service = create_global_service(&mut world);
     world.settle();
-    world.update(service, |spec| {
+    world.update_service(service, |spec| {
         spec.task.placement.constraints = vec!["node.labels.rak==a".parse().expect("parses")];
     });
     world.run_for(5_000);
@@ -165,7 +165,7 @@ fn unsatisfiable_constraint_stops_no_task() {
 
     // A constraint that some nodes meet is treated as intended: the other nodes lose their tasks.
     world.set_label(NodeId(1), "rack", "a");
-    world.update(service, |spec| {
+    world.update_service(service, |spec| {
         spec.task.placement.constraints = vec!["node.labels.rack==a".parse().expect("parses")];
     });
     world.settle_with_timers();

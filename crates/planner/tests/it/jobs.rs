@@ -40,7 +40,7 @@ fn run_job(world: &mut TestWorld, service: ServiceId, max_active: usize) {
         assert!(active_slots(world, service) <= max_active, "{:#?}", world.tasks(service));
         if !world.step_agents() && !planned {
             match world.wake_at_ms {
-                Some(at_ms) => world.advance(at_ms.saturating_sub(world.now_ms)),
+                Some(at_ms) => world.advance_time(at_ms.saturating_sub(world.now_ms)),
                 None => return,
             }
         }
@@ -58,7 +58,7 @@ fn job_keeps_completion_count_and_concurrency_limit() {
     assert_eq!(world.tasks(service).len(), 7, "completed tasks are retained");
     assert!(world.tasks(service).iter().all(|t| t.reason == TaskReason::Completed));
     // A finished job starts no more tasks, however much time passes.
-    world.advance(1_000_000);
+    world.advance_time(1_000_000);
     world.settle();
     assert_eq!(world.tasks(service).len(), 7);
 }
@@ -68,7 +68,7 @@ fn update_reruns_all_completions() {
     let mut world = TestWorld::with_nodes(3);
     let service = world.create(1, job_spec(7, 2));
     run_job(&mut world, service, 2);
-    world.update(service, |spec| spec.task.force_update += 1);
+    world.update_service(service, |spec| spec.task.force_update += 1);
     assert_eq!(outcome(&world, service), JobOutcome::Unfinished);
     run_job(&mut world, service, 2);
     assert_eq!(completed_tasks(&world, service), 7);
@@ -152,7 +152,7 @@ fn slot_in_backoff_counts_toward_concurrency_limit() {
         assert_eq!(world.slot_tasks(service).len(), 1);
         assert_eq!(world.slot_tasks(service)[0].slot, 1);
         let at_ms = world.wake_at_ms.expect("backs off");
-        world.advance(at_ms.saturating_sub(world.now_ms));
+        world.advance_time(at_ms.saturating_sub(world.now_ms));
     }
     world.images_fixed = true;
     run_job(&mut world, service, 1);
@@ -168,7 +168,7 @@ fn node_loss_uses_no_attempt_and_keeps_completions_exact() {
     let service = world.create(1, spec);
     world.settle();
     world.disconnect(NodeId(1));
-    world.advance(LEASE_MS + 1);
+    world.advance_time(LEASE_MS + 1);
     world.settle();
     assert!(world.slot_tasks(service).iter().all(|task| task.node == Some(NodeId(2))));
     world.disconnected.clear();
@@ -187,9 +187,9 @@ fn cancelled_drain_starts_no_duplicate() {
     spec.task.container.image = LONG_JOB_IMAGE.into();
     let service = world.create(1, spec);
     world.settle();
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     world.run_planner();
-    world.availability(NodeId(1), NodeAvailability::Active);
+    world.set_availability(NodeId(1), NodeAvailability::Active);
     world.settle_with_timers();
     assert_eq!(world.containers.len(), 2);
     world.images_fixed = true;
@@ -208,7 +208,7 @@ fn task_completing_during_drain_counts_as_completion() {
     let service = world.create(1, spec);
     world.settle();
     let first = world.slot_task(service, 1).clone();
-    world.availability(first.node.expect("placed"), NodeAvailability::Drain);
+    world.set_availability(first.node.expect("placed"), NodeAvailability::Drain);
     world.run_planner();
     world.exit_task(first.id, ObservedState::Complete);
     world.settle();
@@ -228,7 +228,7 @@ fn timed_out_job_is_stopped_and_not_restarted() {
     let service = world.create(1, spec);
     world.settle();
     assert_eq!(world.wake_at_ms, Some(1_060_000));
-    world.advance(60_000);
+    world.advance_time(60_000);
     world.settle_with_timers();
     assert_eq!(outcome(&world, service), JobOutcome::TimedOut);
     assert!(world.containers.is_empty() && world.slot_tasks(service).is_empty());
@@ -244,10 +244,10 @@ fn finished_job_is_removed_after_its_ttl() {
     world.settle();
     let finished_at_ms = world.state.service(service).expect("exists").run.finished_at_ms;
     assert_eq!(world.wake_at_ms, Some(finished_at_ms + 5_000));
-    world.advance(4_999);
+    world.advance_time(4_999);
     world.settle();
     assert!(world.state.service(service).is_some());
-    world.advance(1);
+    world.advance_time(1);
     world.settle();
     assert!(world.state.service(service).is_none() && world.state.task_count() == 0);
 }
@@ -293,12 +293,12 @@ fn global_job_runs_once_per_node_including_new_ones() {
     );
     // A node that leaves and returns does not run the job again.
     world.disconnect(NodeId(1));
-    world.advance(LEASE_MS + 1);
+    world.advance_time(LEASE_MS + 1);
     world.settle();
     world.disconnected.clear();
-    world.availability(NodeId(2), NodeAvailability::Drain);
+    world.set_availability(NodeId(2), NodeAvailability::Drain);
     world.settle();
-    world.availability(NodeId(2), NodeAvailability::Active);
+    world.set_availability(NodeId(2), NodeAvailability::Active);
     world.settle();
     assert_eq!(
         (completed_tasks(&world, service), outcome(&world, service)),
@@ -316,7 +316,7 @@ fn global_job_does_not_wait_for_unreachable_node() {
     let service = world.create(1, spec);
     world.settle();
     world.disconnect(NodeId(2));
-    world.advance(LEASE_MS + 1);
+    world.advance_time(LEASE_MS + 1);
     let id = world.slot_task(service, 1).id;
     world.exit_task(id, ObservedState::Complete);
     world.settle();

@@ -32,8 +32,8 @@ impl PlanningLoop {
         };
         let pending_wake = self.wake_at_ms.filter(|at_ms| scope.is_some() && *at_ms > world.now_ms);
         self.wake_at_ms = [pending_wake, plan.wake_at_ms].into_iter().flatten().min();
-        let bounded = plan.notes.contains(&PlanNote::Truncated);
-        assert!(!bounded, "small worlds need no second pass: {plan:?}");
+        let is_truncated = plan.notes.contains(&PlanNote::Truncated);
+        assert!(!is_truncated, "small worlds need no second pass: {plan:?}");
         if !plan.changes.is_empty() {
             world.apply_plan(plan.changes.clone());
         }

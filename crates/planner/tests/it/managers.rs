@@ -15,7 +15,7 @@ fn parse_peers(letters: &str) -> Vec<ManagerPeer> {
     let peer = |(id, letter): (u64, char)| ManagerPeer {
         id: NodeId(id),
         name: format!("m{id}"),
-        voter: letter.eq_ignore_ascii_case(&'v'),
+        is_voter: letter.eq_ignore_ascii_case(&'v'),
         since_contact_ms: if letter.is_ascii_uppercase() { REPLACE_AFTER_MS + id } else { 0 },
         lag: 0,
     };
@@ -123,7 +123,7 @@ fn any_peers() -> impl Strategy<Value = Vec<ManagerPeer>> {
         let peer = |(id, (voter, silent_ms, lag)): (u64, (bool, u64, u64))| ManagerPeer {
             id: NodeId(id),
             name: format!("m{id}"),
-            voter,
+            is_voter: voter,
             since_contact_ms: if id == 1 { 0 } else { silent_ms },
             lag,
         };
@@ -132,7 +132,7 @@ fn any_peers() -> impl Strategy<Value = Vec<ManagerPeer>> {
 }
 
 fn has_quorum(peers: &[ManagerPeer]) -> bool {
-    let voters = peers.iter().filter(|peer| peer.voter);
+    let voters = peers.iter().filter(|peer| peer.is_voter);
     let reachable = voters.clone().filter(|peer| peer.is_reachable()).count();
     2 * reachable > voters.count()
 }
@@ -144,7 +144,7 @@ fn after_change(
 ) -> Vec<ManagerPeer> {
     let mut peers = peers.to_vec();
     for peer in &mut peers {
-        peer.voter = (peer.voter || Some(peer.id) == promote) && Some(peer.id) != demote;
+        peer.is_voter = (peer.is_voter || Some(peer.id) == promote) && Some(peer.id) != demote;
     }
     peers
 }
@@ -170,13 +170,13 @@ proptest! {
     #[test]
     fn replacement_keeps_quorum_and_terminates(peers in any_peers(), after_ms in 1u64..3 * REACHABLE_TIMEOUT_MS) {
         let mut current = peers;
-        let voters = current.iter().filter(|peer| peer.voter).count();
+        let voters = current.iter().filter(|peer| peer.is_voter).count();
         for round in 0.. {
             prop_assert!(round <= current.len(), "replacement does not terminate");
             let VoterReplacement::Swap { promote, demote } = plan_replacement(&current, after_ms) else { break };
             let next = after_change(&current, Some(promote), Some(demote));
             prop_assert!(has_quorum(&current) && has_quorum(&next));
-            prop_assert_eq!(next.iter().filter(|peer| peer.voter).count(), voters);
+            prop_assert_eq!(next.iter().filter(|peer| peer.is_voter).count(), voters);
             current = next;
         }
     }

@@ -188,10 +188,10 @@ impl TestRun {
                 }
             }
             ClusterOp::Update { service, params: kind } => {
-                world.update(ServiceId(*service), |spec| kind.apply_to(spec));
+                world.update_service(ServiceId(*service), |spec| kind.apply_to(spec));
             }
             ClusterOp::ForceUpdate { service } => {
-                world.update(ServiceId(*service), |spec| spec.task.force_update += 1);
+                world.update_service(ServiceId(*service), |spec| spec.task.force_update += 1);
             }
             ClusterOp::Scale { service, replicas } => world.scale(ServiceId(*service), *replicas),
             ClusterOp::Remove { service } => {
@@ -235,7 +235,7 @@ impl TestRun {
             }
         }
         assert!(world.state.services().all(|service| service.parent.is_none() || service.removed));
-        world.advance(10);
+        world.advance_time(10);
         world.settle_with_timers();
         check_invariants(world);
     }
@@ -290,7 +290,7 @@ fn check_invariants(world: &TestWorld) {
         if service.spec.mode.is_global() {
             let mut owners: BTreeMap<NodeId, u32> = BTreeMap::new();
             for task in world.tasks(service.id) {
-                let target = task.extras.target.expect("belongs to a node");
+                let target = task.extras.pinned_node.expect("belongs to a node");
                 assert!(
                     task.node.is_none_or(|node| node == target),
                     "not on its target node: {task:?}"
@@ -366,12 +366,13 @@ fn check_global(world: &TestWorld, service: &Service) {
     // If no node meets the constraints, running tasks stay until the user corrects them.
     let no_node_matches = !world.state.nodes().any(|node| meets_constraints(service, node));
     for node in world.state.nodes() {
-        let node_tasks = || slot_tasks.iter().filter(|task| task.extras.target == Some(node.id));
+        let node_tasks =
+            || slot_tasks.iter().filter(|task| task.extras.pinned_node == Some(node.id));
         let count = node_tasks().count();
         // A replacement may be pending on a paused node. The old task keeps running until the replacement can start.
         let placed = node_tasks().filter(|task| task.node.is_some()).count();
         let is_exhausted = world.tasks(service.id).iter().any(|task| {
-            task.extras.target == Some(node.id) && task.reason == TaskReason::Exhausted
+            task.extras.pinned_node == Some(node.id) && task.reason == TaskReason::Exhausted
         });
         match node.spec.availability {
             NodeAvailability::Active if meets_constraints(service, node) => {
@@ -391,7 +392,7 @@ fn check_global(world: &TestWorld, service: &Service) {
     }
     for task in world.tasks(service.id) {
         assert!(
-            world.state.node(task.extras.target.expect("global")).is_some(),
+            world.state.node(task.extras.pinned_node.expect("global")).is_some(),
             "its target node is gone: {task:?}"
         );
     }
@@ -403,7 +404,7 @@ fn check_job(world: &TestWorld, service: &Service, expected: usize) {
     match service.run.outcome {
         JobOutcome::Succeeded if service.spec.mode == ServiceMode::GlobalJob => {
             let has_task = |node: &cluster_model::Node| {
-                world.tasks(service.id).iter().any(|task| task.extras.target == Some(node.id))
+                world.tasks(service.id).iter().any(|task| task.extras.pinned_node == Some(node.id))
             };
             for node in world.state.nodes().filter(|node| node.accepts_tasks()) {
                 // A launch that has succeeded is not reopened for new nodes.

@@ -21,7 +21,7 @@ fn task_spec<'a>(state: &'a State, task: &Task) -> &'a TaskSpec {
 }
 
 /// Asserts that no node is overbooked; runs after every command. A task holds its resources until its exit is reported.
-pub fn check(before: &State, after: &State) {
+pub fn assert_no_overbooking(before: &State, after: &State) {
     let changed: BTreeSet<NodeId> =
         after.changes(before).tasks.iter().filter_map(|change| change.node).collect();
     for node in changed.into_iter().filter_map(|id| after.node(id)) {

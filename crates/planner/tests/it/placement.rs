@@ -12,7 +12,7 @@ use cluster_model::{
 use crate::node_resources::edit_node;
 use crate::world::{MIB, TestWorld, spec};
 
-fn racks(racks: &[&str]) -> TestWorld {
+fn world_with_racks(racks: &[&str]) -> TestWorld {
     let mut world = TestWorld::with_nodes(racks.len() as u64);
     for (node, rack) in (1..).zip(racks) {
         if !rack.is_empty() {
@@ -22,7 +22,7 @@ fn racks(racks: &[&str]) -> TestWorld {
     world
 }
 
-fn spread_over(name: &str, replicas: u32, keys: &[&str]) -> ServiceSpec {
+fn spec_spread_over(name: &str, replicas: u32, keys: &[&str]) -> ServiceSpec {
     let mut spec = spec(name, replicas);
     spec.task.placement.spread_over = keys.iter().map(|key| key.parse().expect("a key")).collect();
     spec
@@ -66,7 +66,7 @@ fn empty_label_exists_and_missing_label_does_not() {
     world.set_label(NodeId(3), "rack", "a");
     // A spread level makes the scheduler rank all nodes. Their labels are read once for both services.
     for (id, rule, expected) in [(1, "exists", [0, 2, 2]), (2, "!exists", [4, 0, 0])] {
-        let mut web = spread_over(&format!("web-{id}"), 4, &["node.labels.rack"]);
+        let mut web = spec_spread_over(&format!("web-{id}"), 4, &["node.labels.rack"]);
         let constraint = format!("node.labels.rack {rule}");
         web.task.placement.constraints = vec![constraint.parse().expect("parses")];
         let web = world.create(id, web);
@@ -77,8 +77,8 @@ fn empty_label_exists_and_missing_label_does_not() {
 
 #[test]
 fn racks_get_tasks_in_proportion_to_capacity() {
-    let mut world = racks(&["a", "b", "b"]);
-    let web = world.create(1, spread_over("web", 4, &["node.labels.rack"]));
+    let mut world = world_with_racks(&["a", "b", "b"]);
+    let web = world.create(1, spec_spread_over("web", 4, &["node.labels.rack"]));
     world.settle();
     // The ideal shares are 4/3 and 8/3.
     assert_eq!(world.tasks_per_node(web), [1, 2, 1]);
@@ -89,41 +89,41 @@ fn racks_get_tasks_in_proportion_to_capacity() {
 
 #[test]
 fn equal_zones_get_equal_task_counts() {
-    let mut world = racks(&["a", "a", "b", "b"]);
-    let web = world.create(1, spread_over("web", 10, &["node.labels.rack"]));
+    let mut world = world_with_racks(&["a", "a", "b", "b"]);
+    let web = world.create(1, spec_spread_over("web", 10, &["node.labels.rack"]));
     world.settle();
     assert_eq!(world.tasks_per_node(web), [3, 2, 3, 2]);
     // When one zone is lost, all tasks run in the other.
     for node in [1, 2] {
         world.disconnect(NodeId(node));
     }
-    world.advance(crate::world::LEASE_MS + 1);
+    world.advance_time(crate::world::LEASE_MS + 1);
     world.settle();
     assert_eq!(world.tasks_per_node(web), [0, 0, 5, 5]);
 }
 
 #[test]
 fn zone_shares_follow_cpu_capacity() {
-    let mut world = racks(&["a", "b"]);
+    let mut world = world_with_racks(&["a", "b"]);
     edit_node(&mut world, NodeId(1), |node| node.capacity.cpu_nanos = 7_000_000_000);
     edit_node(&mut world, NodeId(2), |node| node.capacity.cpu_nanos = 3_000_000_000);
-    let web = world.create(1, spread_over("web", 10, &["node.labels.rack"]));
+    let web = world.create(1, spec_spread_over("web", 10, &["node.labels.rack"]));
     world.settle();
     assert_eq!(world.tasks_per_node(web), [7, 3]);
 }
 
 #[test]
 fn two_level_spread_handles_unlabelled_and_full_branches() {
-    let mut world = racks(&["a", "a", "b", ""]);
+    let mut world = world_with_racks(&["a", "a", "b", ""]);
     for (node, row) in [(1, "x"), (2, "y"), (3, "x"), (4, "x")] {
         world.set_label(NodeId(node), "row", row);
     }
     let keys = ["node.labels.rack", "node.labels.row"];
-    let web = world.create(1, spread_over("web", 4, &keys));
+    let web = world.create(1, spec_spread_over("web", 4, &keys));
     world.settle();
     assert_eq!(world.tasks_per_node(web), [1, 1, 1, 1]);
     // The unlabelled node is full, so its share goes to the other nodes.
-    let mut large = spread_over("large", 8, &keys);
+    let mut large = spec_spread_over("large", 8, &keys);
     large.task.reservations.memory_bytes = 256 * MIB;
     world.join(NodeId(4), 200 * MIB);
     let large = world.create(2, large);
@@ -133,15 +133,15 @@ fn two_level_spread_handles_unlabelled_and_full_branches() {
 
 #[test]
 fn scale_up_rebalances_without_blocking_other_services() {
-    let mut world = racks(&["a", "b", "b"]);
+    let mut world = world_with_racks(&["a", "b", "b"]);
     for node in [2, 3] {
-        world.availability(NodeId(node), NodeAvailability::Pause);
+        world.set_availability(NodeId(node), NodeAvailability::Pause);
     }
-    let web = world.create(1, spread_over("web", 9, &["node.labels.rack"]));
+    let web = world.create(1, spec_spread_over("web", 9, &["node.labels.rack"]));
     world.settle();
     assert_eq!(world.tasks_per_node(web), [9, 0, 0]);
     for node in [2, 3] {
-        world.availability(NodeId(node), NodeAvailability::Active);
+        world.set_availability(NodeId(node), NodeAvailability::Active);
     }
     let other = world.create(2, spec("other", 1));
     world.scale(web, 15);
@@ -160,7 +160,7 @@ fn bin_pack_fills_one_node_before_the_next() {
     world.settle();
     assert_eq!(world.tasks_per_node(web), [3, 2, 0]);
     // Bin packing picks the fullest node with free capacity, but spread levels take precedence.
-    let mut small = spread_over("small", 2, &["node.hostname"]);
+    let mut small = spec_spread_over("small", 2, &["node.hostname"]);
     small.task.placement.strategy = Some(PlacementStrategy::BinPack);
     small.task.reservations.memory_bytes = 10 * MIB;
     let small = world.create(2, small);
@@ -190,7 +190,7 @@ fn affinities_are_preferences_not_constraints() {
     assert_eq!(world.tasks_per_node(near), [0, 0, 2]);
     assert_eq!(world.tasks_per_node(far), [2, 2, 0]);
     for node in [1, 2] {
-        world.availability(NodeId(node), NodeAvailability::Drain);
+        world.set_availability(NodeId(node), NodeAvailability::Drain);
     }
     world.settle();
     assert_eq!(world.tasks_per_node(far), [0, 0, 4], "an affinity is not a constraint");
@@ -326,7 +326,7 @@ fn repeated_failures_penalize_node_for_that_revision_only() {
     world.settle();
     assert!(world.tasks_per_node(other)[0] >= 3, "{:?}", world.tasks_per_node(other));
     // The penalty expires after five minutes.
-    world.advance(301_000);
+    world.advance_time(301_000);
     world.scale(web, 14);
     world.settle();
     assert_eq!(world.tasks_per_node(web), [7, 7]);
@@ -334,22 +334,22 @@ fn repeated_failures_penalize_node_for_that_revision_only() {
 
 #[test]
 fn pending_tasks_of_two_revisions_are_spread_together() {
-    let mut world = racks(&["a", "b"]);
-    world.availability(NodeId(1), NodeAvailability::Pause);
+    let mut world = world_with_racks(&["a", "b"]);
+    world.set_availability(NodeId(1), NodeAvailability::Pause);
     // Load node 2, so that rack `a` wins ties.
     world.create(1, spec("other", 4));
     world.settle();
-    world.availability(NodeId(1), NodeAvailability::Active);
-    let web = world.create(2, spread_over("web", 4, &["node.labels.rack"]));
+    world.set_availability(NodeId(1), NodeAvailability::Active);
+    let web = world.create(2, spec_spread_over("web", 4, &["node.labels.rack"]));
     world.settle();
     world.set_image(web, "web:2");
     // The first updated task must serve for the settle time before other slots are updated.
     world.settle();
-    world.rollout_action(web, RolloutAction::Pause).expect("paused");
+    world.apply_rollout_action(web, RolloutAction::Pause).expect("paused");
     // A task that exited earlier than this would count as a failure of its revision.
-    world.advance(10_000);
+    world.advance_time(10_000);
     for node in [1, 2] {
-        world.availability(NodeId(node), NodeAvailability::Pause);
+        world.set_availability(NodeId(node), NodeAvailability::Pause);
     }
     for task in world.serving_tasks(web).iter().map(|task| task.id).collect::<Vec<_>>() {
         world.exit_task(task, ObservedState::Complete);
@@ -361,7 +361,7 @@ fn pending_tasks_of_two_revisions_are_spread_together() {
     };
     assert_eq!((waiting(1), waiting(2)), (3, 1));
     for node in [1, 2] {
-        world.availability(NodeId(node), NodeAvailability::Active);
+        world.set_availability(NodeId(node), NodeAvailability::Active);
     }
     world.run_planner();
     assert_eq!(world.tasks_per_node(web), [2, 2]);

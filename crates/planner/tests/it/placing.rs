@@ -44,7 +44,7 @@ pub struct PlacementParams {
     max_per_node: u32,
     spread: bool,
     excluded_rack: Option<u8>,
-    packing: Option<Packing>,
+    strategy: Option<Packing>,
     affinity: Option<(u64, i8)>,
     max_unavailable: u32,
 }
@@ -65,7 +65,7 @@ impl PlacementParams {
         }
         let placement = &mut task.placement;
         placement.max_per_node = self.max_per_node;
-        placement.strategy = self.packing;
+        placement.strategy = self.strategy;
         placement.spread_over = Vec::new();
         if self.spread {
             placement.spread_over.push("node.labels.rack".parse().expect("parses"));
@@ -136,7 +136,7 @@ pub fn any_placement_params() -> impl Strategy<Value = PlacementParams> {
             max_per_node,
             spread,
             excluded_rack,
-            packing,
+            strategy: packing,
             affinity,
             max_unavailable,
         }
@@ -214,7 +214,7 @@ fn step(world: &mut TestWorld, deferred_plans: &mut Vec<Vec<PlanStep>>, op: &Pla
         PlacementOp::CreateOrUpdate { service, params: wish } => {
             let id = ServiceId(*service);
             if world.state.service(id).is_some() {
-                world.update(id, |spec| wish.apply_to(spec));
+                world.update_service(id, |spec| wish.apply_to(spec));
             } else {
                 let mut spec = spec(&format!("s{service}"), wish.replicas);
                 wish.apply_to(&mut spec);
@@ -237,7 +237,7 @@ fn step(world: &mut TestWorld, deferred_plans: &mut Vec<Vec<PlanStep>>, op: &Pla
             world.step_agent(NodeId(*node));
         }
         PlacementOp::SetAvailability { node, availability } => {
-            world.availability(NodeId(*node), *availability)
+            world.set_availability(NodeId(*node), *availability)
         }
         PlacementOp::Plan => plan_and_check(world),
         PlacementOp::DeferPlan => deferred_plans.push(world.compute_plan(PlanScope::All).changes),
@@ -495,7 +495,7 @@ proptest! {
         let web = world.create(1, web);
         world.settle();
         for node in &drained {
-            world.availability(NodeId(*node), NodeAvailability::Drain);
+            world.set_availability(NodeId(*node), NodeAvailability::Drain);
         }
         let max_starting = amount.resolve(replicas).max(1);
         let check = |world: &TestWorld| {

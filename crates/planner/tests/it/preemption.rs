@@ -82,10 +82,10 @@ fn similar_priority_or_same_service_is_never_preempted() {
 fn victims_are_chosen_by_priority_then_count() {
     let mut world = TestWorld::with_nodes(2);
     // Node 1: three tasks of priority 20; node 2: one of 20 and one of 10.
-    world.availability(NodeId(2), cluster_model::NodeAvailability::Pause);
+    world.set_availability(NodeId(2), cluster_model::NodeAvailability::Pause);
     let many = world.create(1, priority_spec("many", 3, 20, 300));
     world.settle();
-    world.availability(NodeId(2), cluster_model::NodeAvailability::Active);
+    world.set_availability(NodeId(2), cluster_model::NodeAvailability::Active);
     let one = world.create(2, priority_spec("one", 1, 10, 400));
     let mid = world.create(3, priority_spec("mid", 1, 30, 500));
     world.settle();
@@ -118,13 +118,13 @@ fn port_conflict_preempts_only_the_port_owner() {
 #[test]
 fn disruption_budget_is_respected_if_possible() {
     let mut world = TestWorld::with_nodes(2);
-    world.availability(NodeId(2), cluster_model::NodeAvailability::Pause);
+    world.set_availability(NodeId(2), cluster_model::NodeAvailability::Pause);
     // This service has the lowest priority, but its disruption budget is zero.
     let mut protected = priority_spec("kept", 1, 15, 600);
     protected.max_unavailable = CountOrPercent::Count(0);
     let protected = world.create(1, protected);
     world.settle();
-    world.availability(NodeId(2), cluster_model::NodeAvailability::Active);
+    world.set_availability(NodeId(2), cluster_model::NodeAvailability::Active);
     let unprotected = world.create(2, priority_spec("spare", 1, 20, 600));
     world.settle();
     let high = world.create(3, priority_spec("high", 1, 90, 600));
@@ -163,7 +163,7 @@ fn freed_capacity_is_reserved_for_the_preemptor() {
     world.exit_task(preempted[0], cluster_model::ObservedState::Shutdown);
     world.create(3, priority_spec("small", 1, 55, 200));
     world.run_planner();
-    assert_eq!(world.state.usage(NodeId(1)).tasks, 3);
+    assert_eq!(world.state.node_usage(NodeId(1)).tasks, 3);
     world.exit_task(preempted[1], cluster_model::ObservedState::Shutdown);
     world.run_planner();
     assert!(world.slot_task(high, 1).node.is_some());
@@ -214,10 +214,10 @@ fn preemption_respects_max_per_node() {
 #[test]
 fn crash_looping_slot_does_not_block_sibling_preemption() {
     let mut world = TestWorld::with_nodes(2);
-    world.availability(NodeId(2), cluster_model::NodeAvailability::Pause);
+    world.set_availability(NodeId(2), cluster_model::NodeAvailability::Pause);
     let high = world.create(1, priority_spec("high", 2, 90, 500));
     world.settle();
-    world.availability(NodeId(2), cluster_model::NodeAvailability::Active);
+    world.set_availability(NodeId(2), cluster_model::NodeAvailability::Active);
     let low = world.create(2, priority_spec("low", 2, 10, 500));
     world.settle();
     for _ in 0..3 {
@@ -226,7 +226,7 @@ fn crash_looping_slot_does_not_block_sibling_preemption() {
     }
     assert_eq!(world.slot_task(high, 1).restarts, 3);
     world.disconnect(NodeId(1));
-    world.advance(crate::world::LEASE_MS + 1);
+    world.advance_time(crate::world::LEASE_MS + 1);
     world.settle();
     assert_eq!(world.slot_task(high, 1).node, None);
     assert_eq!(world.slot_task(high, 2).node, Some(NodeId(2)));
@@ -247,8 +247,8 @@ fn task_replaced_by_an_update_preempts_nothing() {
         assert_eq!(world.slot_task(service, 1).node, Some(NodeId(node)));
     }
     // With its old reservation, `high` would have to preempt `low`.
-    world.update(ServiceId(3), |spec| spec.task.reservations.memory_bytes = 50 * MIB);
-    world.availability(NodeId(3), cluster_model::NodeAvailability::Drain);
+    world.update_service(ServiceId(3), |spec| spec.task.reservations.memory_bytes = 50 * MIB);
+    world.set_availability(NodeId(3), cluster_model::NodeAvailability::Drain);
     assert_eq!(victims(&world.run_planner()), []);
     world.settle();
     assert_eq!([1, 2, 3].map(|id| world.serving_tasks(ServiceId(id)).len()), [1, 1, 1]);

@@ -238,14 +238,16 @@ impl TestRun {
                 }
             }
             ClusterOp::Update { service, params: shape } => {
-                world.update(ServiceId(*service), |spec| shape.apply_to(spec));
+                world.update_service(ServiceId(*service), |spec| shape.apply_to(spec));
             }
-            ClusterOp::Scale { service, replicas } => world.update(ServiceId(*service), |spec| {
-                spec.mode = ServiceMode::Replicated { replicas: *replicas };
-                spec.update.canary = spec.update.canary.min(*replicas);
-            }),
+            ClusterOp::Scale { service, replicas } => {
+                world.update_service(ServiceId(*service), |spec| {
+                    spec.mode = ServiceMode::Replicated { replicas: *replicas };
+                    spec.update.canary = spec.update.canary.min(*replicas);
+                })
+            }
             ClusterOp::ControlRollout { service, action: steer } => {
-                let _ = world.rollout_action(ServiceId(*service), *steer);
+                let _ = world.apply_rollout_action(ServiceId(*service), *steer);
             }
             ClusterOp::RollBack { service } => {
                 let _ = world.roll_back(ServiceId(*service));
@@ -292,7 +294,7 @@ impl TestRun {
         let world = &mut self.world;
         world.disconnected.clear();
         world.images_fixed = true;
-        world.advance(10);
+        world.advance_time(10);
         world.settle_with_timers();
     }
 }
@@ -361,7 +363,7 @@ fn check_slot_steady_state(world: &TestWorld, service: &Service, slot: u32) {
     for task in &slot_tasks {
         if task.is_serving() {
             let node = world.state.node(task.node.expect("placed")).expect("exists");
-            assert!(service.may_stay(task.revision, node), "{task:?} stayed");
+            assert!(service.task_may_stay_on(task.revision, node), "{task:?} stayed");
             // A task may stay on a drained node while its replacement is pending (checked below), or while another slot
             // has no healthy task, because the service cannot lose both.
             let is_drained = node.spec.availability == NodeAvailability::Drain;

@@ -52,16 +52,16 @@ impl TestWorld {
         self.apply(Command::CreateVolume { name, spec, from: None, at_ms }).expect("created");
     }
 
-    fn change(&mut self, change: DataChange) -> Result<ApplyReply, ApplyError> {
+    fn change_data(&mut self, change: DataChange) -> Result<ApplyReply, ApplyError> {
         self.apply(Command::ChangeData { change, at_ms: self.now_ms })
     }
 
-    fn part_at(&self, volume: &str) -> PartAt {
+    fn part_ref(&self, volume: &str) -> PartAt {
         PartAt { volume: volume.into(), part: FIRST_PART, epoch: self.part(volume).epoch }
     }
 
     fn change_part(&mut self, volume: &str, change: PartChange) -> Result<ApplyReply, ApplyError> {
-        self.change(DataChange::Part { at: self.part_at(volume), change })
+        self.change_data(DataChange::Part { at: self.part_ref(volume), change })
     }
 
     fn part(&self, volume: &str) -> &Part {
@@ -76,7 +76,7 @@ impl TestWorld {
     /// backups or restores; tests send these explicitly.
     fn run_data_planner(&mut self, seconds: u64) {
         for _ in 0..seconds {
-            self.advance(1000);
+            self.advance_time(1000);
             let (now, mut ticket) =
                 (PlanTime { adjustment: self.last_clock_jump, ..self.now_ms.into() }, self.now_ms);
             let mut next_ticket = || {
@@ -84,7 +84,7 @@ impl TestWorld {
                 ticket
             };
             for change in cluster_planner::data::plan(&self.state, now, &mut next_ticket) {
-                self.change(change).expect("planned changes are accepted");
+                self.change_data(change).expect("planned changes are accepted");
             }
             self.settle();
             self.check_discards();

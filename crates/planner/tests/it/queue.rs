@@ -59,17 +59,17 @@ fn app_image(world: &TestWorld) -> Option<&str> {
 }
 
 fn queue_failure<'a>(world: &'a TestWorld, name: &str) -> &'a str {
-    world.state.queued(name).and_then(|queued| queued.failure.as_deref()).unwrap_or("none")
+    world.state.queued_change(name).and_then(|queued| queued.failure.as_deref()).unwrap_or("none")
 }
 
 fn pending_dependencies(world: &TestWorld) -> Vec<&str> {
-    let queued = world.state.queued("app").expect("queued");
+    let queued = world.state.queued_change("app").expect("queued");
     queue::pending_dependencies(&world.state, queued)
         .map(|dependency| dependency.service.as_str())
         .collect()
 }
 
-fn end_job(world: &mut TestWorld, id: ServiceId, state: ObservedState) {
+fn exit_first_slot_task(world: &mut TestWorld, id: ServiceId, state: ObservedState) {
     let task = world.slot_task(id, 1).id;
     world.exit_task(task, state);
 }
@@ -88,7 +88,7 @@ fn service_is_created_only_after_job_completes() {
     world.run_for(5_000);
     assert_eq!((app_image(&world), pending_dependencies(&world)), (None, vec!["job"]));
     world.change_leader(7);
-    end_job(&mut world, migrate, ObservedState::Complete);
+    exit_first_slot_task(&mut world, migrate, ObservedState::Complete);
     world.settle();
     assert_eq!((world.serving_tasks(APP).len(), world.state.queue().count()), (1, 0));
 }
@@ -102,7 +102,7 @@ fn failed_job_leaves_dependents_unchanged() {
     let after = [depends_on("app", DependencyCondition::Started)];
     try_queue(&mut world, ServiceId(10), spec("proxy", 1), &after).unwrap();
     world.settle();
-    end_job(&mut world, migrate, ObservedState::Failed);
+    exit_first_slot_task(&mut world, migrate, ObservedState::Failed);
     world.settle();
     assert_eq!((app_image(&world), queue_failure(&world, "app")), (Some("web:1"), "job failed"));
     assert_eq!(queue_failure(&world, "proxy"), "app was not changed: job failed");
@@ -274,7 +274,7 @@ fn automatic_rollback_does_not_cancel_queued_change() {
     .unwrap();
     world.run_for(30_000);
     assert_eq!(app_image(&world), Some("web:1"));
-    end_job(&mut world, migrate, ObservedState::Complete);
+    exit_first_slot_task(&mut world, migrate, ObservedState::Complete);
     world.settle();
     assert_eq!(app_image(&world), Some("web:3"));
 }
@@ -338,7 +338,7 @@ fn exited_dependency_is_not_healthy() {
     let db = world.create(1, db);
     queue_app(&mut world, "web:1", &[depends_on("db", DependencyCondition::Healthy)]);
     world.settle();
-    end_job(&mut world, db, ObservedState::Complete);
+    exit_first_slot_task(&mut world, db, ObservedState::Complete);
     world.settle();
     assert_eq!(queue_failure(&world, "app"), "db has ended in slot 1");
 }
@@ -362,7 +362,7 @@ fn plan_does_not_depend_on_withdrawable_change() {
     try_queue(&mut world, APP, spec("app", 0), &[depends_on("db", DependencyCondition::Healthy)])
         .unwrap();
     let plan = world.compute_plan(PlanScope::All);
-    let changes = vec![("app".into(), world.state.queued("app").unwrap().version)];
+    let changes = vec![("app".into(), world.state.queued_change("app").unwrap().version)];
     world.apply(Command::WithdrawChanges { changes }).unwrap();
     assert_eq!(world.apply_plan(plan.changes), ApplyReply::Counted { taken: 0, refused: 1 });
 }
@@ -408,7 +408,7 @@ fn withdrawing_a_change_fails_its_dependents() {
     )
     .unwrap();
     queue_app(&mut world, "web:2", &[depends_on("job", DependencyCondition::Completed)]);
-    let version = world.state.queued("job").unwrap().version;
+    let version = world.state.queued_change("job").unwrap().version;
     for (version, taken) in [(version + 1, 0), (version, 1), (version, 0)] {
         let reply =
             world.apply(Command::WithdrawChanges { changes: vec![("job".into(), version)] });

@@ -42,7 +42,7 @@ fn backoff_doubles_to_a_minute_and_resets_after_long_run() {
         assert_eq!(world.serving_tasks(web).len(), 1);
     }
     assert_eq!(restarts, [1, 2, 3, 4, 5, 6, 7, 8, 9]);
-    world.advance(60_001);
+    world.advance_time(60_001);
     assert_eq!(fail_task(&mut world, web), 0);
     assert_eq!(world.slot_task(web, 1).restarts, 1);
 }
@@ -54,10 +54,10 @@ fn replacement_is_prepared_during_the_restart_delay() {
     assert_eq!(fail_task(&mut world, web), 5_000);
     world.settle();
     assert_eq!(world.slot_task(web, 1).status.state, ObservedState::Ready);
-    world.advance(4_999);
+    world.advance_time(4_999);
     world.settle();
     assert!(world.serving_tasks(web).is_empty());
-    world.advance(1);
+    world.advance_time(1);
     world.settle();
     assert_eq!(world.serving_tasks(web).len(), 1);
 }
@@ -118,7 +118,7 @@ fn new_revision_resets_exhausted_attempts() {
     });
     for _ in 0..2 {
         fail_task(&mut world, web);
-        world.advance(120_000);
+        world.advance_time(120_000);
         world.settle();
     }
     assert_eq!(world.slot_task(web, 1).restarts, 2, "a long run does not reset the attempts");
@@ -153,7 +153,7 @@ fn rejected_task_backs_off_and_tries_another_node() {
     assert_eq!(next.node, None);
     assert_eq!(next.status.details.message.as_deref(), Some("waits before the next attempt"));
     assert!(!world.step_agents());
-    world.advance(wait_ms);
+    world.advance_time(wait_ms);
     world.run_planner();
     assert!(world.slot_task(web, 1).node.is_some());
     world.step_agents();
@@ -173,7 +173,7 @@ fn node_loss_uses_no_attempt_and_no_delay() {
     let (mut world, web) = world_with_policy(policy);
     let (old, node) = (world.slot_task(web, 1).id, world.slot_task(web, 1).node.expect("placed"));
     world.disconnect(node);
-    world.advance(LEASE_MS + 1);
+    world.advance_time(LEASE_MS + 1);
     world.settle();
     let task = world.slot_task(web, 1);
     assert_eq!(task.reason, TaskReason::Reschedule(RescheduleCause::NodeDown));
@@ -219,7 +219,7 @@ fn history_is_limited_to_five_tasks_per_slot() {
     world.settle();
     assert!(world.state.service(web).is_none());
     assert_eq!(world.state.task_count(), 0);
-    assert_eq!(world.state.usage(NodeId(1)).tasks, 0);
+    assert_eq!(world.state.node_usage(NodeId(1)).tasks, 0);
 }
 
 /// Only restarts within the window count toward `max_attempts`.
@@ -236,11 +236,11 @@ fn attempts_are_counted_within_the_window() {
         fail_task(&mut world, web);
         world.settle();
         assert_eq!(world.serving_tasks(web).len(), 1, "two in ten seconds are allowed");
-        world.advance(5_000);
+        world.advance_time(5_000);
     }
     fail_task(&mut world, web);
     world.settle();
-    world.advance(1_000);
+    world.advance_time(1_000);
     let last = world.slot_task(web, 1).id;
     world.exit_task(last, ObservedState::Failed);
     world.settle();
@@ -261,7 +261,7 @@ fn history_covers_all_attempts_in_the_window() {
         for _ in 0..max {
             fail_task(&mut world, web);
             world.settle();
-            world.advance(100);
+            world.advance_time(100);
         }
         assert_eq!(world.serving_tasks(web).len(), 1);
         assert_eq!(world.tasks(web).len(), history_len.min(max as usize + 1));
@@ -282,7 +282,7 @@ fn maximum_restart_delay_is_configurable() {
         world.settle_with_timers();
     }
     // A task that runs longer than the maximum delay resets the back-off.
-    world.advance(3_001);
+    world.advance_time(3_001);
     assert_eq!(fail_task(&mut world, web), 0);
 }
 
@@ -332,7 +332,7 @@ fn exhausted_old_task_gets_attempts_of_current_revision() {
     spec.task.placement.constraints = vec!["node.hostname!=other".parse().expect("parses")];
     let web = world.create(1, spec);
     world.settle();
-    world.update(web, |spec| spec.task.placement.constraints.clear());
+    world.update_service(web, |spec| spec.task.placement.constraints.clear());
     world.settle();
     let task = world.serving_tasks(web)[0].id;
     world.exit_task(task, ObservedState::Failed);

@@ -52,7 +52,7 @@ fn role_constraints_follow_moved_manager_for_new_tasks_only() {
         (world.tasks_per_node(on_manager), world.tasks_per_node(on_worker)),
         (vec![0, 2], vec![2, 0])
     );
-    world.update(global, |spec| {
+    world.update_service(global, |spec| {
         spec.task.placement.constraints[0].rule = ConstraintRule::Equal("worker".into())
     });
     world.settle_with_timers();

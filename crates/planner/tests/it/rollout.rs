@@ -31,7 +31,7 @@ fn stop_first_replaces_one_slot_at_a_time() {
             seen.push(counts);
         }
         world.step_agents();
-        world.advance(100);
+        world.advance_time(100);
     }
     assert_eq!(seen, [(4, 0), (3, 1), (2, 2), (1, 3), (0, 4)]);
     assert_eq!(world.serving_tasks(web).len(), 4);
@@ -144,7 +144,7 @@ fn bad_revision_takes_down_at_most_one_slot() {
             let up = world.serving_tasks(web).iter().filter(|task| task.revision == 1).count();
             assert!(up >= min_serving, "{image}");
             world.step_agents();
-            world.advance(500);
+            world.advance_time(500);
         }
         assert_eq!(world.serving_count(web, 1), 4, "{image}");
         world.set_image(web, "web:3");
@@ -157,7 +157,7 @@ fn bad_revision_takes_down_at_most_one_slot() {
 #[test]
 fn exhausted_new_revision_halts_the_update() {
     let (mut world, web) = world_with_replicas(3);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = CRASH_IMAGE.into();
         spec.task.restart.max_attempts = Some(1);
     });
@@ -168,7 +168,7 @@ fn exhausted_new_revision_halts_the_update() {
 #[test]
 fn unplaceable_revision_stops_no_tasks() {
     let (mut world, web) = world_with_replicas(3);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.placement.constraints = vec!["node.labels.rack==x".parse().expect("parses")];
     });
     world.settle_with_timers();
@@ -194,7 +194,7 @@ fn second_update_during_rollout_converges() {
     for _ in 0..8 {
         world.run_planner();
         world.step_agents();
-        world.advance(100);
+        world.advance_time(100);
     }
     assert!(revisions(&world, web).contains(&1) && revisions(&world, web).contains(&2));
     world.set_image(web, "web:3");
@@ -226,7 +226,7 @@ fn node_loss_does_not_spread_a_bad_revision() {
     world.run_planner();
     let node = world.serving_tasks(web)[2].node.expect("placed");
     world.disconnect(node);
-    world.advance(4_000);
+    world.advance_time(4_000);
     for _ in 0..10 {
         world.run_planner();
         world.step_agents();
@@ -238,7 +238,7 @@ fn node_loss_does_not_spread_a_bad_revision() {
 #[test]
 fn update_and_rollback_use_own_parallelism_and_delay() {
     let (mut world, web) = world_with_replicas(5);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = "web:2".into();
         spec.update.parallelism = CountOrPercent::Count(2);
         spec.update.delay_ms = 4_000;
@@ -267,12 +267,12 @@ fn update_and_rollback_use_own_parallelism_and_delay() {
     assert_eq!(world.rollout(web).state, RolloutState::Completed);
 }
 
-/// Only the first tasks of a revision must serve for the settle time. After that, the next slot is updated as soon as
-/// the previous one serves.
+/// The settle time is how long a new task must serve before the next slot is updated. It applies only to the first
+/// tasks of a revision; after that, the next slot is updated as soon as the previous one serves.
 #[test]
 fn rollout_waits_only_once_for_revision_to_prove_stable() {
     let (mut world, web) = world_with_replicas(10);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = "web:2".into();
         spec.update.parallelism = CountOrPercent::Count(2);
     });
@@ -294,7 +294,7 @@ fn parallelism_accepts_zero_and_percentages() {
     for (parallelism, at_once) in [(CountOrPercent::Count(0), 5), (CountOrPercent::Percent(50), 3)]
     {
         let (mut world, web) = world_with_replicas(5);
-        world.update(web, |spec| {
+        world.update_service(web, |spec| {
             spec.task.container.image = "web:2".into();
             spec.update.parallelism = parallelism;
         });
@@ -330,7 +330,7 @@ fn replacement_starts_after_old_exit_is_reported() {
         for node in nodes.iter().filter(|node| Some(**node) != old.node) {
             world.step_agent(*node);
         }
-        world.advance(10_000);
+        world.advance_time(10_000);
     }
     assert_eq!(world.slot_task(web, 1).desired, DesiredState::Ready);
     assert_eq!(world.serving_tasks(web).len(), 0);
@@ -343,7 +343,7 @@ fn replacement_starts_after_old_exit_is_reported() {
 #[test]
 fn labels_scaling_and_node_loss_do_not_disturb_rollout() {
     let (mut world, web) = world_with_replicas(6);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = "web:2".into();
         spec.update.delay_ms = 3_000;
     });
@@ -351,12 +351,12 @@ fn labels_scaling_and_node_loss_do_not_disturb_rollout() {
     let started_ms = world.rollout(web).started_at_ms;
     let updated = world.serving_count(web, 2);
     assert!(updated > 0);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.labels.insert("team".into(), "a".into());
     });
     world.scale(web, 7);
     world.disconnect(NodeId(2));
-    world.advance(4_000);
+    world.advance_time(4_000);
     world.run_for(2_000);
     let rollout = world.rollout(web);
     assert_eq!((rollout.state, rollout.started_at_ms), (RolloutState::Running, started_ms));
@@ -364,7 +364,7 @@ fn labels_scaling_and_node_loss_do_not_disturb_rollout() {
     world.settle_with_timers();
     assert_eq!(revisions(&world, web), [2; 7]);
     assert_eq!(world.rollout(web).state, RolloutState::Completed);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.labels.insert("team".into(), "b".into());
     });
     assert!(world.run_planner().is_empty());
@@ -388,7 +388,7 @@ fn constraint_change_moves_only_violating_tasks() {
         world.set_label(NodeId(node), "rack", "a");
     }
     let before = world.serving_tasks(web).into_iter().cloned().collect::<Vec<_>>();
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.placement.constraints = vec!["node.labels.rack==a".parse().expect("parses")];
     });
     assert_eq!(world.rollout(web).total, 1);
@@ -408,7 +408,7 @@ fn constraint_change_moves_only_violating_tasks() {
 #[test]
 fn rollback_skips_slots_on_the_old_revision() {
     let (mut world, web) = world_with_replicas(4);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = "web:2".into();
         spec.update.delay_ms = 60_000;
     });
@@ -430,7 +430,7 @@ fn rollback_skips_slots_on_the_old_revision() {
 #[test]
 fn plan_with_two_rollout_writes_is_accepted() {
     let (mut world, web) = world_with_replicas(1);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = "web:2".into();
         spec.update.canary = 1;
         spec.update.auto_promote = true;
@@ -454,7 +454,7 @@ fn plan_with_two_rollout_writes_is_accepted() {
 #[test]
 fn update_past_its_deadline_stops_no_more_tasks() {
     let (mut world, web) = world_with_replicas(1);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = "web:2".into();
         spec.update.progress_deadline_ms = Some(20_000);
         spec.update.failure_action = FailureAction::Rollback;
@@ -467,7 +467,7 @@ fn update_past_its_deadline_stops_no_more_tasks() {
     while !ready(&world) {
         world.step_agents();
     }
-    world.advance(70_000);
+    world.advance_time(70_000);
     world.run_planner();
     assert_eq!(world.rollout(web).kind, RolloutKind::Rollback);
     assert_eq!(world.serving_count(web, 1), 1);

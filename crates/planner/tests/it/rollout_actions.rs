@@ -8,7 +8,7 @@ fn world_with_replicas(replicas: u32) -> (TestWorld, ServiceId) {
     let mut world = TestWorld::with_nodes(3);
     let web = world.create(1, spec("web", replicas));
     world.settle();
-    world.advance(10_000);
+    world.advance_time(10_000);
     (world, web)
 }
 
@@ -17,13 +17,13 @@ fn paused_rollout_only_replaces_lost_tasks() {
     let (mut world, web) = world_with_replicas(6);
     world.set_image(web, "web:2");
     world.run_for(600);
-    world.rollout_action(web, RolloutAction::Pause).expect("paused");
+    world.apply_rollout_action(web, RolloutAction::Pause).expect("paused");
     world.run_for(2_000);
     assert_eq!((world.serving_count(web, 1), world.serving_count(web, 2)), (5, 1));
     let failed = world.serving_tasks(web)[3].id;
     world.exit_task(failed, ObservedState::Failed);
     world.disconnect(NodeId(1));
-    world.advance(LEASE_MS + 1);
+    world.advance_time(LEASE_MS + 1);
     world.run_for(1_000);
     assert_eq!(
         (world.serving_count(web, 1), world.serving_count(web, 2)),
@@ -31,15 +31,15 @@ fn paused_rollout_only_replaces_lost_tasks() {
         "slots keep their revisions"
     );
     // Wait longer than any deadline.
-    world.advance(10_000_000);
+    world.advance_time(10_000_000);
     world.settle();
     assert_eq!(world.rollout(web).state, RolloutState::PausedByUser);
-    assert!(world.rollout_action(web, RolloutAction::Pause).is_err());
-    world.rollout_action(web, RolloutAction::Resume).expect("resumed");
+    assert!(world.apply_rollout_action(web, RolloutAction::Pause).is_err());
+    world.apply_rollout_action(web, RolloutAction::Resume).expect("resumed");
     world.settle_with_timers();
     assert_eq!(world.serving_count(web, 2), 6);
     assert_eq!(world.rollout(web).state, RolloutState::Completed);
-    assert!(world.rollout_action(web, RolloutAction::Resume).is_err());
+    assert!(world.apply_rollout_action(web, RolloutAction::Resume).is_err());
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn new_slots_of_paused_rollout_get_previous_revision() {
 #[test]
 fn exhausted_slot_of_paused_rollout_gets_previous_revision() {
     let (mut world, web) = world_with_replicas(3);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = CRASH_IMAGE.into();
         spec.task.restart.max_attempts = Some(0);
     });
@@ -74,7 +74,7 @@ fn resume_resets_the_failure_count() {
     world.images_fixed = true;
     world.run_for(100_000);
     assert_eq!((world.serving_count(web, 1), world.serving_count(web, 2)), (4, 0));
-    world.rollout_action(web, RolloutAction::Resume).expect("resumed");
+    world.apply_rollout_action(web, RolloutAction::Resume).expect("resumed");
     world.settle_with_timers();
     let rollout = world.rollout(web);
     assert_eq!((rollout.state, rollout.failures), (RolloutState::Completed, 0));
@@ -89,12 +89,12 @@ fn rollback_never_targets_a_failed_revision() {
         spec.task.container.image = image.into();
         spec.update.failure_action = cluster_model::spec::FailureAction::Rollback;
     };
-    world.update(web, |spec| with_auto_rollback(spec, BAD_IMAGE));
+    world.update_service(web, |spec| with_auto_rollback(spec, BAD_IMAGE));
     world.run_for(1_000);
     assert_eq!(world.rollout(web).to, 1, "rolled back");
     assert!(world.roll_back(web).is_err(), "the previous revision is the failed one");
     // A second bad update starts before the rollback has finished.
-    world.update(web, |spec| with_auto_rollback(spec, CRASH_IMAGE));
+    world.update_service(web, |spec| with_auto_rollback(spec, CRASH_IMAGE));
     assert_eq!(world.rollout(web).from, 1);
     world.settle_with_timers();
     let service = world.state.service(web).expect("exists");

@@ -15,7 +15,7 @@ fn world_with_policy(replicas: u32, update: UpdatePolicy) -> (TestWorld, Service
     spec.update = update;
     let web = world.create(1, spec);
     world.settle();
-    world.advance(10_000);
+    world.advance_time(10_000);
     (world, web)
 }
 
@@ -35,7 +35,7 @@ fn rollout_pauses_above_the_failure_ratio() {
     assert!(rollout.message.contains("2 of 5 slots failed"), "{}", rollout.message);
     assert_eq!(world.serving_count(web, 1), 5);
     // Submitting the same spec again changes nothing.
-    world.update(web, |_| {});
+    world.update_service(web, |_| {});
     world.run_for(10_000);
     assert_eq!(world.rollout(web), &rollout);
     world.roll_back(web).expect("rolled back");
@@ -199,7 +199,7 @@ fn slots_wait_for_monitor_time_after_a_failure() {
 #[test]
 fn slot_failure_counts_once_despite_many_restarts() {
     let (mut world, web) = world_with_policy(2, failure_policy(500_000, FailureAction::Pause));
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = CRASH_IMAGE.into();
         spec.task.restart.delay_ms = Some(0);
         spec.update.delay_ms = 3_600_000;

@@ -82,7 +82,7 @@ fn check_parallelism(replacements: &TaskReplacements<'_>, after: &State, service
     let slots: BTreeSet<u32> = tasks.iter().map(|task| task.slot).collect();
     let slots = u32::try_from(slots.len()).expect("fits in u32");
     let parallelism = service.update_policy().parallelism.resolve(slots);
-    if replacing.is_empty() || parallelism == 0 || service.canaries() > 0 {
+    if replacing.is_empty() || parallelism == 0 || service.canary_count() > 0 {
         return;
     }
     let is_in_flight = |task: &&&Task| {
@@ -100,7 +100,8 @@ fn check_parallelism(replacements: &TaskReplacements<'_>, after: &State, service
 }
 
 /// Checks that a running task is not stopped before the new task serves, unless the rollout reports why. Tasks on a
-/// down node are exempt: the storm guard may keep them from being marked lost, but they serve no traffic.
+/// down node are exempt, because they serve no traffic. They may still appear to run, because no task is marked lost
+/// during a storm (an outage of most nodes at once).
 fn check_start_first(replacements: &TaskReplacements<'_>, after: &State, service: &Service) {
     if service.update_policy().order != UpdateOrder::StartFirst
         || after.needs_single_writer(service)
@@ -109,7 +110,7 @@ fn check_start_first(replacements: &TaskReplacements<'_>, after: &State, service
     }
     let is_exempt = service.rollout.as_ref().is_none_or(|rollout| rollout.state.is_over())
         || service.events.iter().any(|event| event.text.contains("replaced stop-first"));
-    let is_reachable = |task: &&Task| task.node.is_some_and(|node| !after.is_down(node));
+    let is_reachable = |task: &&Task| task.node.is_some_and(|node| !after.is_node_down(node));
     for task in replacements.stopped_while_running().filter(|_| !is_exempt).filter(is_reachable) {
         let slot_serves = after.tasks_of_slot(service.id, task.slot).any(Task::is_serving);
         assert!(slot_serves, "stopped before the new task serves: {task:#?} {service:#?}");
@@ -123,14 +124,14 @@ fn check_canaries(
     old: &Service,
     service: &Service,
 ) {
-    if old.canaries() == 0 || service.canaries() == 0 {
+    if old.canary_count() == 0 || service.canary_count() == 0 {
         return;
     }
     for task in replacements.stopped_while_running() {
         let node = task.node.and_then(|node| before.node(node)).expect("a running task has a node");
         let must_leave = node.spec.availability == NodeAvailability::Drain
-            || !service.may_stay(task.revision, node);
-        let serves = task.is_serving() && !before.is_down(node.id);
+            || !service.task_may_stay_on(task.revision, node);
+        let serves = task.is_serving() && !before.is_node_down(node.id);
         assert!(must_leave && !serves, "stopped for a canary: {task:#?}");
     }
 }

@@ -20,10 +20,10 @@ fn tasks_spread_over_nodes() {
 fn service_spread_takes_precedence_over_node_load() {
     let mut world = TestWorld::with_nodes(2);
     let other = world.create(1, spec("other", 6));
-    world.availability(NodeId(2), NodeAvailability::Pause);
+    world.set_availability(NodeId(2), NodeAvailability::Pause);
     world.settle();
     assert_eq!(world.tasks_per_node(other), [6, 0]);
-    world.availability(NodeId(2), NodeAvailability::Active);
+    world.set_availability(NodeId(2), NodeAvailability::Active);
     let web = world.create(2, spec("web", 2));
     world.settle();
     assert_eq!(world.tasks_per_node(web), [1, 1]);
@@ -57,10 +57,10 @@ fn explanations_count_every_obstacle() {
         world.set_label(NodeId(node), "rack", rack);
     }
     world.join(NodeId(3), 12 * MIB);
-    world.availability(NodeId(4), NodeAvailability::Drain);
-    world.availability(NodeId(5), NodeAvailability::Pause);
+    world.set_availability(NodeId(4), NodeAvailability::Drain);
+    world.set_availability(NodeId(5), NodeAvailability::Pause);
     world.disconnect(NodeId(6));
-    world.advance(LEASE_MS + 1);
+    world.advance_time(LEASE_MS + 1);
     let mut spec = spec("web", 1);
     spec.task.placement.constraints = vec!["node.labels.rack==x".parse().expect("parses")];
     spec.task.reservations.memory_bytes = 64 * MIB;
@@ -75,8 +75,8 @@ fn explanations_count_every_obstacle() {
              1 node drained; 1 node paused"
         )
     );
-    world.update(web, |spec| spec.task.reservations.cpu_nanos = 0);
-    world.availability(NodeId(7), NodeAvailability::Drain);
+    world.update_service(web, |spec| spec.task.reservations.cpu_nanos = 0);
+    world.set_availability(NodeId(7), NodeAvailability::Drain);
     world.run_planner();
     assert_eq!(
         world.slot_task(web, 1).status.details.message.as_deref(),
@@ -118,11 +118,11 @@ fn restart_changes_node_only_if_another_is_as_good() {
     let loaded = if second == Some(NodeId(1)) { NodeId(2) } else { NodeId(1) };
     // With the other node more loaded, the task restarts on the node where it failed.
     world.settle_with_timers();
-    world.availability(second.expect("placed"), NodeAvailability::Pause);
+    world.set_availability(second.expect("placed"), NodeAvailability::Pause);
     world.create(3, spec("more", 3));
     world.settle();
-    world.availability(second.expect("placed"), NodeAvailability::Active);
-    assert!(world.state.usage(loaded).tasks > 2);
+    world.set_availability(second.expect("placed"), NodeAvailability::Active);
+    assert!(world.state.node_usage(loaded).tasks > 2);
     let task = world.slot_task(web, 1).id;
     world.exit_task(task, ObservedState::Failed);
     world.run_planner();

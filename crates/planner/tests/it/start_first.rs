@@ -16,7 +16,7 @@ fn start_first_world(nodes: u64, replicas: u32) -> (TestWorld, ServiceId) {
     spec.task.reservations.memory_bytes = 100 * MIB;
     let web = world.create(1, spec);
     world.settle();
-    world.advance(10);
+    world.advance_time(10);
     (world, web)
 }
 
@@ -30,7 +30,7 @@ fn surge_tasks(world: &TestWorld, web: ServiceId) -> Vec<&Task> {
 #[test]
 fn old_tasks_stop_only_after_new_ones_serve() {
     let (mut world, web) = start_first_world(3, 5);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = UNREADY_IMAGE.into();
         spec.update.parallelism = CountOrPercent::Count(2);
     });
@@ -66,7 +66,7 @@ fn failed_new_task_is_withdrawn_and_old_one_kept() {
 #[test]
 fn failed_new_task_is_retried_within_failure_ratio() {
     let (mut world, web) = start_first_world(3, 3);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = CRASH_IMAGE.into();
         spec.update.max_failure_ratio_ppm = 400_000;
     });
@@ -88,7 +88,7 @@ fn failed_new_task_is_retried_within_failure_ratio() {
 #[test]
 fn exhausted_new_task_pauses_rollout_with_a_message() {
     let (mut world, web) = start_first_world(3, 1);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = CRASH_IMAGE.into();
         spec.task.restart.max_attempts = Some(1);
         spec.update.max_failure_ratio_ppm = 1_000_000;
@@ -104,10 +104,10 @@ fn exhausted_new_task_pauses_rollout_with_a_message() {
 #[test]
 fn slot_falls_back_to_stop_first_without_capacity() {
     let (mut world, web) = start_first_world(1, 1);
-    world.update(web, |spec| spec.task.reservations.memory_bytes = 900 * MIB);
+    world.update_service(web, |spec| spec.task.reservations.memory_bytes = 900 * MIB);
     world.settle_with_timers();
     assert_eq!(world.serving_count(web, 2), 1, "the first update fits beside the old task");
-    world.update(web, |spec| spec.task.container.image = "web:2".into());
+    world.update_service(web, |spec| spec.task.container.image = "web:2".into());
     world.run_planner();
     let expected = "slot 1 is replaced stop-first: no room to start it beside the old task";
     assert_eq!(&*world.rollout(web).message, expected);
@@ -128,7 +128,7 @@ fn unplaceable_update_keeps_old_tasks_and_pauses_at_deadline() {
     ];
     for edit in impossible {
         let (mut world, web) = start_first_world(2, 2);
-        world.update(web, |spec| {
+        world.update_service(web, |spec| {
             edit(&mut spec.task);
             spec.task.container.image = "web:2".into();
             spec.update.progress_deadline_ms = Some(30_000);
@@ -152,7 +152,7 @@ fn host_port_conflict_does_not_trigger_stop_first() {
     other.task.host_ports = vec![PortSpec::new(80, 80)];
     world.create(2, other);
     world.settle();
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.host_ports = vec![PortSpec::new(80, 80)];
         // The reservation is too large to fit beside the old task, independently of the port conflict.
         spec.task.reservations.memory_bytes = 1_000 * MIB;
@@ -186,7 +186,7 @@ fn update_survives_losing_the_old_or_new_task() {
         assert_ne!(old.node, new.node);
         let lost = if lose_old { &old } else { &new };
         world.disconnect(lost.node.expect("placed"));
-        world.advance(LEASE_MS + 1);
+        world.advance_time(LEASE_MS + 1);
         world.run_for(1_000);
         assert_eq!(world.rollout(web).failures, 0);
         if lose_old {
@@ -205,7 +205,7 @@ fn update_survives_losing_the_old_or_new_task() {
 #[test]
 fn scale_down_and_drain_handle_slots_with_two_tasks() {
     let (mut world, web) = start_first_world(3, 2);
-    world.update(web, |spec| {
+    world.update_service(web, |spec| {
         spec.task.container.image = UNREADY_IMAGE.into();
         spec.update.parallelism = CountOrPercent::Count(2);
     });
@@ -215,13 +215,13 @@ fn scale_down_and_drain_handle_slots_with_two_tasks() {
     world.run_for(1_000);
     assert_eq!(world.slot_tasks(web).len(), 2);
     for node in [1, 2, 3] {
-        world.availability(NodeId(node), NodeAvailability::Drain);
+        world.set_availability(NodeId(node), NodeAvailability::Drain);
         world.run_for(2_000);
         let remaining =
             world.state.tasks_of_node(NodeId(node)).filter(|task| task.holds_resources());
         assert_eq!(remaining.count(), 0, "node {node} is not empty");
         assert_eq!(world.serving_count(web, 1), 1);
-        world.availability(NodeId(node), NodeAvailability::Active);
+        world.set_availability(NodeId(node), NodeAvailability::Active);
     }
     world.images_fixed = true;
     world.settle_with_timers();
@@ -233,7 +233,7 @@ fn paused_rollout_stops_the_old_task_after_the_new_one_has_settled() {
     for (by_user, ready_before_pause) in [(true, false), (true, true), (false, false)] {
         let case = format!("by user: {by_user}, ready before the pause: {ready_before_pause}");
         let (mut world, web) = start_first_world(3, 2);
-        world.update(web, |spec| {
+        world.update_service(web, |spec| {
             spec.task.container.image = UNREADY_IMAGE.into();
             spec.update.monitor_ms = 500;
             spec.update.parallelism = CountOrPercent::Count(if by_user { 1 } else { 2 });
@@ -245,7 +245,7 @@ fn paused_rollout_stops_the_old_task_after_the_new_one_has_settled() {
             world.settle();
         }
         let state = if by_user {
-            world.rollout_action(web, RolloutAction::Pause).expect("paused");
+            world.apply_rollout_action(web, RolloutAction::Pause).expect("paused");
             RolloutState::PausedByUser
         } else {
             let failing = surge_tasks(&world, web)[1].id;

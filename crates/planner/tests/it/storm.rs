@@ -9,7 +9,7 @@ fn lose_nodes(world: &mut TestWorld, nodes: impl IntoIterator<Item = u64>) {
     for node in nodes {
         world.disconnect(NodeId(node));
     }
-    world.advance(LEASE_MS + 1);
+    world.advance_time(LEASE_MS + 1);
     world.settle();
 }
 
@@ -32,7 +32,7 @@ fn storm_suspends_rescheduling_until_nodes_return() {
         "node node-1 is down with 6 of the 10 nodes of the cluster; nothing is replaced until at most \
          half are (storm guard)"
     );
-    world.advance(3_600_000);
+    world.advance_time(3_600_000);
     world.settle();
     world.disconnected.clear();
     world.settle();
@@ -52,7 +52,7 @@ fn rescheduling_resumes_when_at_most_half_are_down() {
     world.settle();
     assert!(storm::detect(&world.state, world.now_ms).is_some(), "the other nodes may return soon");
     assert!(world.wake_at_ms.is_some_and(|at_ms| at_ms <= world.now_ms + storm::RETURN_GRACE_MS));
-    world.advance(storm::RETURN_GRACE_MS + 1);
+    world.advance_time(storm::RETURN_GRACE_MS + 1);
     world.settle();
     assert_eq!(storm::detect(&world.state, world.now_ms), None);
     let has_task = |node: NodeId| world.slot_tasks(id).iter().any(|t| t.node == Some(node));
@@ -76,7 +76,7 @@ fn removing_or_draining_a_node_ends_the_storm() {
     let id = world.create(1, spec("web", 5));
     world.settle();
     lose_nodes(&mut world, 1..=3);
-    world.availability(NodeId(1), NodeAvailability::Drain);
+    world.set_availability(NodeId(1), NodeAvailability::Drain);
     world.settle();
     assert_eq!(world.serving_tasks(id).len(), 5);
 }
@@ -93,7 +93,7 @@ fn small_or_gradual_losses_are_not_a_storm() {
     let mut world = TestWorld::with_nodes(5);
     for node in 1..=4 {
         lose_nodes(&mut world, [node]);
-        world.advance(20_000);
+        world.advance_time(20_000);
     }
     assert_eq!(storm::detect(&world.state, world.now_ms), None);
 }

@@ -4,7 +4,7 @@
 use cluster_model::spec::{Mount, MountKind};
 use cluster_model::volume::PartName;
 use cluster_model::{NodeAvailability, NodeId, ServiceId};
-use cluster_planner::transfers::destination_misfit;
+use cluster_planner::transfers::destination_obstacle;
 
 use crate::world::{MIB, TestWorld, spec};
 
@@ -31,10 +31,10 @@ fn move_is_refused_if_the_task_cannot_follow() {
     let other = NodeId(3 - home.0);
     let name = world.state.node(other).expect("exists").name.clone();
     let refusal =
-        |world: &TestWorld| destination_misfit(&world.state, "data", PartName::Slot(1), other);
+        |world: &TestWorld| destination_obstacle(&world.state, "data", PartName::Slot(1), other);
     assert_eq!(refusal(&world), None);
     assert_eq!(
-        destination_misfit(&world.state, "data", PartName::Slot(1), home),
+        destination_obstacle(&world.state, "data", PartName::Slot(1), home),
         None,
         "the data is already there"
     );
@@ -48,7 +48,7 @@ fn move_is_refused_if_the_task_cannot_follow() {
     assert_eq!(refusal(&world), Some(format!("{name} cannot take db.1: {full}")));
     world.scale(large, 0);
     world.settle();
-    world.availability(other, NodeAvailability::Pause);
+    world.set_availability(other, NodeAvailability::Pause);
     assert_eq!(refusal(&world), Some(format!("{name} cannot take db.1: it is paused")));
     // Without a task, no placement rule restricts the move.
     world.scale(db, 0);
@@ -63,7 +63,7 @@ fn failed_transfer_is_retried_on_another_node() {
         let db = create_database(&mut world);
         let home = home_node(&world, db);
         world.disks.failing_destination = Some(failing_node);
-        world.availability(home, NodeAvailability::Drain);
+        world.set_availability(home, NodeAvailability::Drain);
         world.settle_with_timers();
         let new_home = world.slot_task(db, 1).node.expect("placed");
         assert!(new_home != home && new_home != failing_node, "{new_home:?}");

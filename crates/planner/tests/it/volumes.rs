@@ -12,7 +12,7 @@ use cluster_model::{Command, NodeAvailability, NodeId, ObservedState, ServiceId}
 use crate::node_resources::edit_node;
 use crate::world::{MIB, TestWorld, spec};
 
-fn with_volume(name: &str, replicas: u32, volume: &str) -> ServiceSpec {
+fn spec_with_volume(name: &str, replicas: u32, volume: &str) -> ServiceSpec {
     let mut spec = spec(name, replicas);
     let kind = MountKind::Volume { name: volume.into() };
     spec.task.container.mounts = vec![Mount { kind, target: "/data".into(), read_only: false }];
@@ -29,12 +29,12 @@ fn task_nodes(world: &TestWorld, service: ServiceId) -> Vec<Option<NodeId>> {
 #[test]
 fn updates_keep_slots_on_their_home_nodes() {
     let mut world = TestWorld::with_nodes(5);
-    let db = world.create(1, with_volume("db", 3, "data"));
+    let db = world.create(1, spec_with_volume("db", 3, "data"));
     world.settle();
     let homes = task_nodes(&world, db);
     assert_eq!(homes.len(), 3);
     for round in 1..=3 {
-        world.update(db, |spec| spec.task.force_update = round);
+        world.update_service(db, |spec| spec.task.force_update = round);
         world.settle();
         assert_eq!(task_nodes(&world, db), homes, "round {round}");
     }
@@ -43,11 +43,11 @@ fn updates_keep_slots_on_their_home_nodes() {
 #[test]
 fn slot_waits_for_its_home_and_explains_why() {
     let mut world = TestWorld::with_nodes(3);
-    let db = world.create(1, with_volume("db", 1, "data"));
+    let db = world.create(1, spec_with_volume("db", 1, "data"));
     world.settle();
     let home = task_nodes(&world, db)[0].expect("placed");
     world.disconnect(home);
-    world.advance(60_000);
+    world.advance_time(60_000);
     world.settle();
     let waiting = world.slot_tasks(db);
     assert_eq!((waiting.len(), waiting[0].node), (1, None));
@@ -63,7 +63,7 @@ fn slot_waits_for_its_home_and_explains_why() {
 #[test]
 fn recreated_service_is_placed_with_its_data() {
     let mut world = TestWorld::with_nodes(4);
-    let db = world.create(1, with_volume("db", 1, "data"));
+    let db = world.create(1, spec_with_volume("db", 1, "data"));
     world.settle();
     let home = task_nodes(&world, db);
     world.apply(Command::RemoveService { id: db, at_ms: world.now_ms, version: None }).unwrap();
@@ -72,8 +72,8 @@ fn recreated_service_is_placed_with_its_data() {
     let filler = world.create(2, spec("filler", 9));
     world.settle();
     assert_eq!(world.serving_tasks(filler).len(), 9);
-    let db = world.create(3, with_volume("db", 1, "data"));
-    let backup = world.create(4, with_volume("backup", 1, "data"));
+    let db = world.create(3, spec_with_volume("db", 1, "data"));
+    let backup = world.create(4, spec_with_volume("backup", 1, "data"));
     world.settle();
     assert_eq!(task_nodes(&world, db), home);
     assert_eq!(task_nodes(&world, backup), home, "another service goes where the data is");
@@ -83,10 +83,10 @@ fn recreated_service_is_placed_with_its_data() {
 fn drain_moves_volume_data_with_the_task() {
     let mut world = TestWorld::with_nodes(3);
     world.create_volume("data");
-    let db = world.create(1, with_volume("db", 2, "data"));
+    let db = world.create(1, spec_with_volume("db", 2, "data"));
     world.settle();
     let before = task_nodes(&world, db);
-    world.availability(before[0].expect("placed"), NodeAvailability::Drain);
+    world.set_availability(before[0].expect("placed"), NodeAvailability::Drain);
     world.settle();
     let after = task_nodes(&world, db);
     assert_eq!((after.len(), after[1]), (2, before[1]));
@@ -94,11 +94,11 @@ fn drain_moves_volume_data_with_the_task() {
     assert_eq!(world.state.discards().count(), 0, "nothing is left behind");
     // No other node is available, so the tasks stay.
     for node in after.iter().flatten() {
-        world.availability(*node, NodeAvailability::Drain);
+        world.set_availability(*node, NodeAvailability::Drain);
     }
     world.settle();
     assert_eq!(task_nodes(&world, db), after);
-    world.availability(after[0].expect("placed"), NodeAvailability::Active);
+    world.set_availability(after[0].expect("placed"), NodeAvailability::Active);
     world.settle();
     let both = task_nodes(&world, db);
     assert_eq!(both, [after[0], after[0]], "the second slot's data moved too");
@@ -108,18 +108,18 @@ fn drain_moves_volume_data_with_the_task() {
 fn task_keeps_running_while_its_transfer_fails() {
     let mut world = TestWorld::with_nodes(2);
     world.create_volume("data");
-    let db = world.create(1, with_volume("db", 1, "data"));
+    let db = world.create(1, spec_with_volume("db", 1, "data"));
     world.settle();
     let home = task_nodes(&world, db)[0].expect("placed");
     world.disks.transfers_fail = true;
-    world.availability(home, NodeAvailability::Drain);
+    world.set_availability(home, NodeAvailability::Drain);
     for _ in 0..5 {
         world.settle();
         assert_eq!(task_nodes(&world, db), [Some(home)]);
         let blockers = cluster_planner::explain::drain(&world.state, home, world.now_ms);
         assert!(blockers.iter().any(|line| line.contains("once more: no way")), "{blockers:?}");
         let wake_ms = world.wake_at_ms.expect("a retry is scheduled");
-        world.advance(wake_ms.saturating_sub(world.now_ms));
+        world.advance_time(wake_ms.saturating_sub(world.now_ms));
     }
     world.disks.transfers_fail = false;
     world.settle_with_timers();
@@ -132,11 +132,11 @@ fn drain_explains_why_data_cannot_move() {
     let mut world = TestWorld::with_nodes(3);
     world.create_volume("data");
     world.set_label(NodeId(2), "disk", "ssd");
-    let mut spec = with_volume("db", 1, "data");
+    let mut spec = spec_with_volume("db", 1, "data");
     spec.task.placement.constraints = vec!["node.labels.disk==ssd".parse().expect("parses")];
     let db = world.create(1, spec);
     world.settle();
-    world.availability(NodeId(2), NodeAvailability::Drain);
+    world.set_availability(NodeId(2), NodeAvailability::Drain);
     world.settle();
     assert_eq!(task_nodes(&world, db), [Some(NodeId(2))]);
     let blockers = cluster_planner::explain::drain(&world.state, NodeId(2), world.now_ms);
@@ -150,7 +150,7 @@ fn drain_explains_why_data_cannot_move() {
 fn move_from_down_or_to_drained_node_is_rejected() {
     let mut world = TestWorld::with_nodes(3);
     world.create_volume("data");
-    let db = world.create(1, with_volume("db", 1, "data"));
+    let db = world.create(1, spec_with_volume("db", 1, "data"));
     world.settle();
     let home = task_nodes(&world, db)[0].expect("placed");
     let others: Vec<NodeId> =
@@ -161,11 +161,11 @@ fn move_from_down_or_to_drained_node_is_rejected() {
         let (volume, ticket, at_ms) = ("data".to_owned(), 7, world.now_ms);
         world.apply(Command::MovePart { volume, part, to: Some(to), ticket, at_ms })
     };
-    world.availability(others[0], NodeAvailability::Drain);
+    world.set_availability(others[0], NodeAvailability::Drain);
     let refused = move_to(&mut world, others[0]).unwrap_err().to_string();
     assert!(refused.contains("drained"), "{refused}");
     world.disconnect(home);
-    world.advance(60_000);
+    world.advance_time(60_000);
     world.settle();
     let refused = move_to(&mut world, others[1]).unwrap_err().to_string();
     assert!(refused.contains("is down"), "{refused}");
@@ -176,7 +176,7 @@ fn move_from_down_or_to_drained_node_is_rejected() {
 fn move_fails_when_either_node_goes_down() {
     let mut world = TestWorld::with_nodes(3);
     world.create_volume("data");
-    let db = world.create(1, with_volume("db", 1, "data"));
+    let db = world.create(1, spec_with_volume("db", 1, "data"));
     world.settle();
     let home = task_nodes(&world, db)[0].expect("placed");
     let other = world.state.nodes().map(|node| node.id).find(|id| *id != home).expect("another");
@@ -192,7 +192,7 @@ fn move_fails_when_either_node_goes_down() {
         world.disconnect(lost_node);
         world.settle();
         assert!(part(&world).1.transfer.is_some(), "the node may return in time");
-        world.advance(60_000);
+        world.advance_time(60_000);
         let (_, record) = part(&world);
         let reason = record.trouble.expect("has an error").message;
         let name = &world.state.node(lost_node).expect("exists").name;
@@ -209,11 +209,11 @@ fn move_fails_when_either_node_goes_down() {
 fn two_tasks_never_write_the_same_data() {
     let mut world = TestWorld::with_nodes(3);
     world.create_volume("data");
-    let mut spec = with_volume("db", 2, "data");
+    let mut spec = spec_with_volume("db", 2, "data");
     spec.update = UpdatePolicy { order: UpdateOrder::StartFirst, canary: 1, ..spec.update };
     let db = world.create(1, spec);
     world.settle();
-    world.update(db, |spec| spec.task.force_update = 1);
+    world.update_service(db, |spec| spec.task.force_update = 1);
     for _ in 0..100 {
         world.run_planner();
         world.step_agents();
@@ -230,13 +230,13 @@ fn two_tasks_never_write_the_same_data() {
 #[test]
 fn drain_never_moves_task_to_an_empty_directory() {
     let mut world = TestWorld::with_nodes(2);
-    let db = world.create(1, with_volume("db", 1, "data"));
+    let db = world.create(1, spec_with_volume("db", 1, "data"));
     world.settle();
     let home = task_nodes(&world, db);
-    world.availability(home[0].expect("placed"), NodeAvailability::Drain);
+    world.set_availability(home[0].expect("placed"), NodeAvailability::Drain);
     world.settle();
     assert_eq!(task_nodes(&world, db), home);
-    world.availability(home[0].expect("placed"), NodeAvailability::Active);
+    world.set_availability(home[0].expect("placed"), NodeAvailability::Active);
     world.settle();
     assert_eq!(task_nodes(&world, db), home);
 }
@@ -247,13 +247,13 @@ fn parts_are_placed_only_on_workers_that_support_them() {
     let mut world = TestWorld::with_nodes(2);
     edit_node(&mut world, NodeId(1), |node| node.worker.version = ClusterVersion::V0_1);
     world.create_volume("data");
-    let db = world.create(1, with_volume("db", 2, "data"));
+    let db = world.create(1, spec_with_volume("db", 2, "data"));
     world.settle();
     assert_eq!(task_nodes(&world, db), [Some(NodeId(2)); 2]);
 }
 
-fn in_network_of(name: &str, owner: &str) -> ServiceSpec {
-    let mut spec = with_volume(name, 1, "media");
+fn spec_in_network_of(name: &str, owner: &str) -> ServiceSpec {
+    let mut spec = spec_with_volume(name, 1, "media");
     let network = AttachmentSpec { network: format!("service:{owner}"), aliases: Vec::new() };
     spec.task.container.options.networks = vec![network];
     spec
@@ -265,13 +265,13 @@ fn in_network_of(name: &str, owner: &str) -> ServiceSpec {
 fn network_owner_moves_to_the_data() {
     let mut world = TestWorld::with_nodes(3);
     world.create_volume("media");
-    let reader = world.create(1, with_volume("reader", 1, "media"));
+    let reader = world.create(1, spec_with_volume("reader", 1, "media"));
     let vpn = world.create(2, spec("vpn", 1));
     world.settle();
     let home = task_nodes(&world, reader);
     let first = world.slot_task(vpn, 1).id;
     assert_ne!(task_nodes(&world, vpn), home);
-    let loader = world.create(3, in_network_of("loader", "vpn"));
+    let loader = world.create(3, spec_in_network_of("loader", "vpn"));
     for _ in 0..20 {
         world.run_planner();
         assert!(!world.serving_tasks(vpn).is_empty(), "the VPN serves throughout the move");
@@ -287,15 +287,15 @@ fn network_owner_moves_to_the_data() {
 fn shared_network_owner_stays_and_remedy_is_shown() {
     let mut world = TestWorld::with_nodes(3);
     world.create_volume("media");
-    let reader = world.create(1, with_volume("reader", 1, "media"));
+    let reader = world.create(1, spec_with_volume("reader", 1, "media"));
     let vpn = world.create(2, spec("vpn", 1));
-    let mut other = in_network_of("other", "vpn");
+    let mut other = spec_in_network_of("other", "vpn");
     other.task.container.mounts.clear();
     world.settle();
     world.create(3, other);
     world.settle();
     let before = task_nodes(&world, vpn);
-    let loader = world.create(4, in_network_of("loader", "vpn"));
+    let loader = world.create(4, spec_in_network_of("loader", "vpn"));
     world.settle();
     assert_eq!((task_nodes(&world, vpn), task_nodes(&world, loader)), (before, vec![]));
     let home = task_nodes(&world, reader)[0].expect("placed");
@@ -315,7 +315,7 @@ fn sized_volumes_are_placed_by_free_disk_space() {
         world.apply(Command::NodeReady { id, description: Box::new(description), at_ms }).unwrap();
     }
     world.create_sized_volume("data", 60 << 30);
-    let db = world.create(1, with_volume("db", 4, "data"));
+    let db = world.create(1, spec_with_volume("db", 4, "data"));
     world.settle();
     let mut homes = task_nodes(&world, db);
     homes.sort_unstable();
@@ -331,12 +331,12 @@ fn sized_volumes_are_placed_by_free_disk_space() {
 fn services_created_together_share_one_home() {
     let mut world = TestWorld::with_nodes(3);
     world.create_volume("data");
-    let mut job = with_volume("job", 1, "data");
+    let mut job = spec_with_volume("job", 1, "data");
     job.mode = ServiceMode::ReplicatedJob { completions: 1, max_concurrent: 0 };
     let all = [
-        world.create(1, with_volume("api", 1, "data")),
+        world.create(1, spec_with_volume("api", 1, "data")),
         world.create(2, job),
-        world.create(3, with_volume("web", 1, "data")),
+        world.create(3, spec_with_volume("web", 1, "data")),
     ];
     world.settle();
     let nodes: BTreeSet<_> =
@@ -347,7 +347,7 @@ fn services_created_together_share_one_home() {
 #[test]
 fn slots_with_data_are_placed_first() {
     let mut world = TestWorld::with_nodes(2);
-    let mut db_spec = with_volume("db", 2, "data");
+    let mut db_spec = spec_with_volume("db", 2, "data");
     db_spec.task.reservations.memory_bytes = 600 << 20;
     let db = world.create(1, db_spec.clone());
     world.settle();
@@ -367,13 +367,13 @@ fn slots_with_data_are_placed_first() {
 fn services_sharing_a_volume_are_replanned_together() {
     let mut world = TestWorld::with_nodes(2);
     world.create_volume("data");
-    let db = world.create(1, with_volume("db", 1, "data"));
-    let backup = world.create(2, with_volume("backup", 1, "data"));
+    let db = world.create(1, spec_with_volume("db", 1, "data"));
+    let backup = world.create(2, spec_with_volume("backup", 1, "data"));
     let web = world.create(3, spec("web", 1));
     world.settle();
-    world.update(backup, |spec| spec.task.container.mounts.clear());
+    world.update_service(backup, |spec| spec.task.container.mounts.clear());
     let before = world.state.clone();
-    world.update(db, |spec| spec.task.force_update = 1);
+    world.update_service(db, |spec| spec.task.force_update = 1);
     let affected = |world: &TestWorld| {
         let changes = world.state.changes(&before);
         cluster_planner::affected_services(&before, &world.state, &changes)
@@ -389,21 +389,21 @@ fn drain_spreads_moved_volumes_over_nodes() {
     let mut world = TestWorld::with_nodes(3);
     let home = world.state.nodes().next().expect("exists").id;
     for other in world.state.nodes().map(|node| node.id).skip(1).collect::<Vec<_>>() {
-        world.availability(other, NodeAvailability::Pause);
+        world.set_availability(other, NodeAvailability::Pause);
     }
     let mut services = Vec::new();
     for number in 1..=4 {
         let name = format!("data{number}");
         world.create_volume(&name);
-        let mut spec = with_volume(&format!("db{number}"), 1, &name);
+        let mut spec = spec_with_volume(&format!("db{number}"), 1, &name);
         spec.task.reservations.memory_bytes = 250 * MIB;
         services.push(world.create(number, spec));
     }
     world.settle();
     for other in world.state.nodes().map(|node| node.id).skip(1).collect::<Vec<_>>() {
-        world.availability(other, NodeAvailability::Active);
+        world.set_availability(other, NodeAvailability::Active);
     }
-    world.availability(home, NodeAvailability::Drain);
+    world.set_availability(home, NodeAvailability::Drain);
     world.settle();
     let mut homes: Vec<_> = services.iter().flat_map(|id| task_nodes(&world, *id)).collect();
     homes.sort_unstable();
@@ -416,10 +416,10 @@ fn drain_spreads_moved_volumes_over_nodes() {
 fn moving_a_part_stops_all_its_tasks() {
     let mut world = TestWorld::with_nodes(3);
     world.create_volume("data");
-    let first = world.create(1, with_volume("first", 2, "data"));
+    let first = world.create(1, spec_with_volume("first", 2, "data"));
     world.settle();
     // The third slot starts out sharing another slot's part, and would get its own once the first service is removed.
-    let second = world.create(2, with_volume("second", 3, "data"));
+    let second = world.create(2, spec_with_volume("second", 3, "data"));
     world.settle();
     world.apply(Command::RemoveService { id: first, at_ms: world.now_ms, version: None }).unwrap();
     world.settle();
@@ -438,12 +438,12 @@ fn moving_a_part_stops_all_its_tasks() {
 fn replicas_with_data_move_one_at_a_time() {
     let mut world = TestWorld::with_nodes(2);
     let ids: Vec<_> = world.state.nodes().map(|node| node.id).collect();
-    world.availability(ids[1], NodeAvailability::Pause);
+    world.set_availability(ids[1], NodeAvailability::Pause);
     world.create_volume("data");
-    let db = world.create(1, with_volume("db", 3, "data"));
+    let db = world.create(1, spec_with_volume("db", 3, "data"));
     world.settle();
-    world.availability(ids[1], NodeAvailability::Active);
-    world.availability(ids[0], NodeAvailability::Drain);
+    world.set_availability(ids[1], NodeAvailability::Active);
+    world.set_availability(ids[0], NodeAvailability::Drain);
     for _ in 0..200 {
         world.run_planner();
         let serving = world.tasks(db).iter().filter(|task| task.is_serving()).count();

@@ -91,7 +91,7 @@ impl TestWorld {
     }
 
     /// Simulates self-fencing: disconnected workers stop tasks whose `StopAfter` timeout and grace period have passed.
-    fn fence(&mut self) {
+    fn simulate_self_fencing(&mut self) {
         let (state, heartbeats, now_ms) = (&self.state, &self.heartbeats, self.now_ms);
         self.containers.retain(|id, node| {
             let Some(task) = state.task(*id).filter(|_| self.disconnected.contains(node)) else {
@@ -134,14 +134,14 @@ impl TestWorld {
     }
 
     /// Advances the clock. Connected nodes send heartbeats, and the leases of disconnected nodes expire.
-    pub fn advance(&mut self, ms: u64) {
+    pub fn advance_time(&mut self, ms: u64) {
         self.now_ms += ms;
         for (id, heartbeat_ms) in &mut self.heartbeats {
             if !self.disconnected.contains(id) {
                 *heartbeat_ms = self.now_ms;
             }
         }
-        self.fence();
+        self.simulate_self_fencing();
         let heartbeats = &self.heartbeats;
         let leases = |id: NodeId| heartbeats.get(&id).copied();
         let plan = cluster_planner::liveness::plan(&self.state, &leases, LEASE_MS, self.now_ms);
@@ -178,7 +178,7 @@ impl TestWorld {
         }
     }
 
-    pub fn availability(&mut self, id: NodeId, availability: NodeAvailability) {
+    pub fn set_availability(&mut self, id: NodeId, availability: NodeAvailability) {
         let Some(node) = self.state.node(id) else { return };
         let spec = NodeSpec { availability, ..node.spec.clone() };
         let version = node.version;
@@ -211,7 +211,7 @@ impl TestWorld {
         self.apply(Command::CreateVolume { name, spec, from: None, at_ms }).expect("created");
     }
 
-    pub fn update(&mut self, id: ServiceId, edit: impl FnOnce(&mut ServiceSpec)) {
+    pub fn update_service(&mut self, id: ServiceId, edit: impl FnOnce(&mut ServiceSpec)) {
         let Some(service) = self.state.service(id).filter(|service| !service.removed) else {
             return;
         };
@@ -222,7 +222,7 @@ impl TestWorld {
     }
 
     pub fn scale(&mut self, id: ServiceId, replicas: u32) {
-        self.update(id, |spec| {
+        self.update_service(id, |spec| {
             spec.mode = match spec.mode {
                 ServiceMode::Replicated { .. } => ServiceMode::Replicated { replicas },
                 ServiceMode::ReplicatedJob { max_concurrent, .. } => {
@@ -236,10 +236,10 @@ impl TestWorld {
     }
 
     pub fn set_image(&mut self, id: ServiceId, image: &str) {
-        self.update(id, |spec| spec.task.container.image = image.into());
+        self.update_service(id, |spec| spec.task.container.image = image.into());
     }
 
-    pub fn rollout_action(
+    pub fn apply_rollout_action(
         &mut self,
         id: ServiceId,
         rollout_action: RolloutAction,
@@ -325,7 +325,7 @@ impl TestWorld {
         for _ in 0..200 {
             self.settle();
             match self.wake_at_ms {
-                Some(at_ms) => self.advance(at_ms.saturating_sub(self.now_ms)),
+                Some(at_ms) => self.advance_time(at_ms.saturating_sub(self.now_ms)),
                 None => return,
             }
         }
@@ -338,7 +338,7 @@ impl TestWorld {
         while self.now_ms < end_ms {
             self.run_planner();
             self.step_agents();
-            self.advance(50);
+            self.advance_time(50);
         }
         self.run_planner();
     }
@@ -365,7 +365,8 @@ impl TestWorld {
     pub fn slot_task(&self, service: ServiceId, slot: u32) -> &Task {
         let tasks: Vec<&Task> =
             self.state.tasks_of_slot(service, slot).filter(|task| task.fills_slot()).collect();
-        let is_surge = |task: &Task| tasks.iter().any(|other| task.extras.beside == Some(other.id));
+        let is_surge =
+            |task: &Task| tasks.iter().any(|other| task.extras.overlaps_with == Some(other.id));
         tasks.iter().find(|task| !is_surge(task)).expect("slot is filled")
     }
 

@@ -18,7 +18,7 @@ struct FileContent {
     current: Vec<u8>,
     durable: Vec<u8>,
     /// Writes since the last sync, in order.
-    pending: Vec<(usize, Vec<u8>)>,
+    unsynced_writes: Vec<(usize, Vec<u8>)>,
 }
 
 #[derive(Debug, Default)]
@@ -48,9 +48,9 @@ pub enum WriteLoss {
     /// All unsynced writes are lost.
     All,
     /// Only this many bytes survive, in the order in which they were written.
-    After(usize),
+    AfterBytes(usize),
     /// Each sector keeps a random prefix of the writes to it. The value is the seed.
-    Sectors(u64),
+    RandomSectors(u64),
 }
 
 /// A simulated disk. Clones share its files.
@@ -64,7 +64,7 @@ impl SimDisk {
     }
 
     /// Delays every batch by `latency` before it is written.
-    pub fn slow_down(&self, latency: Duration) {
+    pub fn set_latency(&self, latency: Duration) {
         self.0.lock().unwrap().latency = latency;
     }
 
@@ -104,7 +104,9 @@ impl SimDisk {
         inner
             .files
             .values()
-            .map(|file| file.lock().unwrap().pending.iter().map(|(_, b)| b.len()).sum::<usize>())
+            .map(|file| {
+                file.lock().unwrap().unsynced_writes.iter().map(|(_, b)| b.len()).sum::<usize>()
+            })
             .sum()
     }
 
@@ -113,26 +115,26 @@ impl SimDisk {
         let inner = self.0.lock().unwrap();
         let mut files = BTreeMap::new();
         let mut budget = match loss {
-            WriteLoss::After(bytes) => bytes,
-            WriteLoss::All | WriteLoss::Sectors(_) => 0,
+            WriteLoss::AfterBytes(bytes) => bytes,
+            WriteLoss::All | WriteLoss::RandomSectors(_) => 0,
         };
         let mut rng = match loss {
-            WriteLoss::Sectors(seed) => seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
-            WriteLoss::All | WriteLoss::After(_) => 0,
+            WriteLoss::RandomSectors(seed) => seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
+            WriteLoss::All | WriteLoss::AfterBytes(_) => 0,
         };
         for (path, file) in &inner.durable_files {
             let file = file.lock().unwrap();
             let mut bytes = file.durable.clone();
-            if let WriteLoss::Sectors(_) = loss {
-                apply_random_sectors(&mut bytes, &file.pending, &mut rng);
+            if let WriteLoss::RandomSectors(_) = loss {
+                apply_random_sectors(&mut bytes, &file.unsynced_writes, &mut rng);
             }
-            for (offset, data) in &file.pending {
+            for (offset, data) in &file.unsynced_writes {
                 let keep = budget.min(data.len());
                 write_into(&mut bytes, *offset, &data[..keep]);
                 budget -= keep;
             }
             let content =
-                FileContent { current: bytes.clone(), durable: bytes, pending: Vec::new() };
+                FileContent { current: bytes.clone(), durable: bytes, unsynced_writes: Vec::new() };
             files.insert(path.clone(), Arc::new(Mutex::new(content)));
         }
         Self(Arc::new(Mutex::new(SimDiskInner {
@@ -144,12 +146,12 @@ impl SimDisk {
     }
 
     /// Modifies a file's durable contents directly, to simulate corruption.
-    pub fn tamper(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    pub fn corrupt_file(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
         let inner = self.0.lock().unwrap();
         let mut file = inner.files[path].lock().unwrap();
         change(&mut file.current);
         file.durable = file.current.clone();
-        file.pending.clear();
+        file.unsynced_writes.clear();
     }
 
     /// Returns the current contents of a file.
@@ -217,7 +219,7 @@ impl DiskFile for SimFile {
         let start = usize::try_from(offset).unwrap();
         inner.allocate((start + bytes.len()).saturating_sub(content.current.len()) as u64)?;
         write_into(&mut content.current, start, bytes);
-        content.pending.push((start, bytes.to_vec()));
+        content.unsynced_writes.push((start, bytes.to_vec()));
         Ok(())
     }
 
@@ -228,7 +230,7 @@ impl DiskFile for SimFile {
             if let Some(left) = &mut inner.syncs_left {
                 if *left == 0 {
                     if inner.drops_failed_writes {
-                        self.content.lock().unwrap().pending.clear();
+                        self.content.lock().unwrap().unsynced_writes.clear();
                     }
                     return Err(io::Error::from_raw_os_error(libc::EIO));
                 }
@@ -236,7 +238,7 @@ impl DiskFile for SimFile {
             }
         }
         let mut content = self.content.lock().unwrap();
-        let FileContent { current, durable, pending } = &mut *content;
+        let FileContent { current, durable, unsynced_writes: pending } = &mut *content;
         durable.resize(current.len(), 0);
         for (offset, data) in pending.drain(..) {
             write_into(durable, offset, &data);

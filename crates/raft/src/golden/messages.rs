@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use super::{hex, load_golden};
 use crate::codec;
 use crate::log::{LogPosition, StoredVote};
-use crate::tests::fixture::{meta_at, write_command};
+use crate::tests::fixture::{snapshot_meta_at, write_command};
 use crate::types::{self, ApplyResponse, Entry, Membership, Node, Payload, Proposal};
 use crate::types::{StreamAppendResult, Types};
 use crate::vote_request::WireVoteRequest;
@@ -48,8 +48,8 @@ fn message<T: Serialize + DeserializeOwned + Debug>(name: &str, value: &T) -> Go
 
 fn raft_messages() -> Vec<GoldenMessage> {
     let log_id = |term, index| types::log_id(LogPosition { term, index });
-    let vote = types::vote(StoredVote { term: 5, node: 2, committed: false });
-    let leader_vote = types::vote(StoredVote { term: 5, node: 2, committed: true });
+    let vote = types::to_openraft_vote(StoredVote { term: 5, node: 2, committed: false });
+    let leader_vote = types::to_openraft_vote(StoredVote { term: 5, node: 2, committed: true });
     let request = WireVoteRequest::from(VoteRequest::new(vote, Some(log_id(4, 41))));
     let transfer_request = WireVoteRequest { handed_over: true, ..request.clone() };
     let nodes = (1..=4).map(|id| (id, Node::new(format!("a:{id}")))).collect::<BTreeMap<_, _>>();
@@ -96,7 +96,7 @@ fn raft_messages() -> Vec<GoldenMessage> {
         message::<TransferLeaderResponse<Types>>("transfer-taken", &Ok(())),
         message("transfer-refused-vote", &refused[0]),
         message("transfer-refused-log", &refused[1]),
-        message("snapshot-header", &(leader_vote, meta_at(5, 44))),
+        message("snapshot-header", &(leader_vote, snapshot_meta_at(5, 44))),
         message("snapshot-response", &SnapshotResponse::<Types>::new(leader_vote)),
     ]
 }
@@ -111,7 +111,7 @@ fn reply_name(reply: &ApplyReply) -> &'static str {
     }
 }
 
-fn refusal_name(refusal: &ApplyError) -> &'static str {
+fn apply_error_name(refusal: &ApplyError) -> &'static str {
     match refusal {
         ApplyError::NotFound { .. } => "not-found",
         ApplyError::NameTaken { .. } => "name-taken",
@@ -145,7 +145,7 @@ fn apply_responses() -> Vec<GoldenMessage> {
         ApplyReply::Counted { taken: 3, refused: 2 },
     ];
     let text = |text: &str| text.to_owned();
-    let refusals = [
+    let apply_errors = [
         ApplyError::NotFound { kind: text("service"), id: text("web") },
         ApplyError::NameTaken { kind: text("service"), name: text("web") },
         ApplyError::IdTaken(text("7")),
@@ -173,11 +173,11 @@ fn apply_responses() -> Vec<GoldenMessage> {
     ];
     let replied = replies
         .map(|reply| (format!("reply-{}", reply_name(&reply)), ApplyResponse(Some(Ok(reply)))));
-    let refused = refusals.map(|refusal| {
-        (format!("refusal-{}", refusal_name(&refusal)), ApplyResponse(Some(Err(refusal))))
+    let refused = apply_errors.map(|refusal| {
+        (format!("refusal-{}", apply_error_name(&refusal)), ApplyResponse(Some(Err(refusal))))
     });
-    let nothing = [("no-reply".to_owned(), ApplyResponse(None))];
-    let all = nothing.into_iter().chain(replied).chain(refused);
+    let no_reply = [("no-reply".to_owned(), ApplyResponse(None))];
+    let all = no_reply.into_iter().chain(replied).chain(refused);
     all.map(|(name, response)| message(&name, &response)).collect()
 }
 

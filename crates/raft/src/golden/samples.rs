@@ -30,9 +30,10 @@ use cluster_model::spec::{PlacementStrategy, Resources};
 use cluster_model::task::{ObservedState, PendingReason, TaskReason};
 use cluster_model::{ClusterId, Envelope, NetworkId, NodeId, ServiceId, State, TaskId};
 
-use plans::{change_name, changes, create_tasks, new_task, report, reports};
+use plans::{create_tasks, new_task, plan_step_name, plan_steps, report, reports};
 use services::{
-    create_bare, create_in_network, create_job, create_with_file, create_with_options, full_spec,
+    create_in_network, create_job, create_minimal_service, create_with_file, create_with_options,
+    full_spec,
 };
 
 const SERVICE: ServiceId = ServiceId(100);
@@ -45,7 +46,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
         ("bootstrap", Command::Bootstrap(Box::new(cluster()))),
         ("create-service", Command::create_service(SERVICE, Arc::new(full_spec()), AT_MS)),
         ("raise-version", Command::RaiseVersion),
-        ("create-service-bare", create_bare()),
+        ("create-service-bare", create_minimal_service()),
         (
             "update-service",
             Command::from(ServiceWrite::new(
@@ -117,14 +118,14 @@ pub(super) fn commands() -> Vec<(String, Command)> {
     let newer =
         newer.chain(data::commands()).chain(monitoring::commands()).chain(docker::commands());
     all.extend(newer.map(|(name, command)| (name.to_owned(), command)));
-    for change in changes() {
-        let name = format!("plan-{}", change_name(&change));
+    for change in plan_steps() {
+        let name = format!("plan-{}", plan_step_name(&change));
         all.push((name, Command::Plan { at_ms: AT_MS, changes: vec![change] }));
     }
     all
 }
 
-/// Wraps a sample in its envelope. Only the sample named `by` has a user.
+/// Wraps a sample in its envelope. Only one sample, which is named `by`, also records the user who sent the command.
 pub(super) fn envelope(name: &str, command: Command) -> Envelope {
     let envelope = Envelope::from(command);
     if name == "by" {
@@ -184,7 +185,7 @@ pub(super) fn state() -> State {
         register_node(),
         node_ready(),
         Command::RegisterNode { id: NodeId(12), name: "worker-2".into(), at_ms: AT_MS },
-        create_bare(),
+        create_minimal_service(),
         plan(vec![create_tasks(vec![
             new_task(1, TaskReason::ScaleUp),
             new_task(2, TaskReason::ScaleUp),
@@ -329,9 +330,9 @@ fn update_file() -> Command {
     }
 }
 
-/// Extends [`newer_state`] with a network and a task that has an address in it.
+/// Extends [`state_with_options`] with a network and a task that has an address in it.
 pub(super) fn networked_state() -> State {
-    let mut state = newer_state();
+    let mut state = state_with_options();
     let mut description = state.node(NODE).unwrap().description.clone();
     description.worker.mtu = Some(1500);
     description.worker.version = ClusterVersion(1);
@@ -361,7 +362,7 @@ pub(super) fn networked_state() -> State {
 }
 
 /// Extends [`state`] with data that 0.1.0 cannot store.
-pub(super) fn newer_state() -> State {
+pub(super) fn state_with_options() -> State {
     let mut state = state();
     for (index, command) in (100..).zip([create_with_options(), set_login()]) {
         let outcome = cluster_model::apply(&mut state, index, &command);

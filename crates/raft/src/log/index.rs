@@ -19,7 +19,8 @@ pub(super) enum EntryLocation {
 
 pub(super) struct EntrySlot {
     pub(super) term: u64,
-    /// A unique number that distinguishes this entry from a later entry at the same index.
+    /// A unique number that distinguishes this entry from an entry that replaces it at the same index after a
+    /// truncation.
     pub(super) serial: u64,
     pub(super) size: usize,
     pub(super) location: EntryLocation,
@@ -34,7 +35,7 @@ pub(super) struct EntryIndex {
     /// Total size of the cached entries.
     pub(super) cached_bytes: usize,
     /// The log index below which no entry is cached.
-    pub(super) cached_from: u64,
+    pub(super) first_cached_index: u64,
     pub(super) checkpoint: SegmentCheckpoint,
     pub(super) segments: BTreeMap<u64, Segment>,
 }
@@ -46,7 +47,7 @@ impl EntryIndex {
             slots: VecDeque::new(),
             next_serial: 0,
             cached_bytes: 0,
-            cached_from: 0,
+            first_cached_index: 0,
             checkpoint: SegmentCheckpoint::default(),
             segments: BTreeMap::new(),
         }
@@ -59,7 +60,7 @@ impl EntryIndex {
     pub(super) fn push(&mut self, entry: LogEntry, location: EntryLocation) -> u64 {
         if self.slots.is_empty() {
             self.first_index = entry.position.index;
-            self.cached_from = self.first_index;
+            self.first_cached_index = self.first_index;
         }
         let serial = self.next_serial;
         self.next_serial += 1;
@@ -86,7 +87,7 @@ impl EntryIndex {
                 self.cached_bytes -= size;
             }
         }
-        self.cached_from = self.cached_from.min(self.next_index());
+        self.first_cached_index = self.first_cached_index.min(self.next_index());
     }
 
     pub(super) fn purge(&mut self, upto: LogPosition) {
@@ -99,7 +100,7 @@ impl EntryIndex {
         if self.slots.is_empty() {
             self.first_index = upto.index + 1;
         }
-        self.cached_from = self.cached_from.max(self.first_index);
+        self.first_cached_index = self.first_cached_index.max(self.first_index);
         if self.checkpoint.purged < Some(upto) {
             self.checkpoint.purged = Some(upto);
         }
@@ -117,7 +118,7 @@ impl EntryIndex {
     /// Evicts the oldest written entries until the cache fits in `limit` bytes.
     pub(super) fn shrink_cache(&mut self, limit: usize) {
         while self.cached_bytes > limit {
-            let index = self.cached_from;
+            let index = self.first_cached_index;
             let Some(slot) = self.slot(index) else { return };
             if let EntryLocation::Queued = slot.location {
                 return;
@@ -126,12 +127,12 @@ impl EntryIndex {
             if slot.cached.take().is_some() {
                 self.cached_bytes -= size;
             }
-            self.cached_from += 1;
+            self.first_cached_index += 1;
         }
     }
 
     /// Returns the number of the oldest segment that still contains a live entry.
-    pub(super) fn oldest_needed_segment(&self) -> Option<u64> {
+    pub(super) fn oldest_live_segment(&self) -> Option<u64> {
         match self.slots.front()?.location {
             EntryLocation::Written { segment, .. } => Some(segment),
             EntryLocation::Queued => None,

@@ -205,10 +205,10 @@ pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(offset..offset + 4)?.try_into().ok()?))
 }
 
-fn header_checksum(header: &[u8], salt: u64) -> u32 {
+fn header_checksum(header: &[u8], segment_number: u64) -> u32 {
     let mut sum = crc32fast::Hasher::new();
     sum.update(header);
-    sum.update(&salt.to_le_bytes());
+    sum.update(&segment_number.to_le_bytes());
     sum.finalize()
 }
 
@@ -219,11 +219,11 @@ struct RecordHeader {
     body_checksum: u32,
 }
 
-fn parse_header(bytes: &[u8], offset: usize, salt: u64) -> Option<RecordHeader> {
+fn parse_header(bytes: &[u8], offset: usize, segment_number: u64) -> Option<RecordHeader> {
     let raw = bytes.get(offset..offset + HEADER_LEN)?;
     let len = u32_at(raw, 0)?;
     // A body is never empty, which also rules out a header of zeros.
-    if len == 0 || header_checksum(&raw[..12], salt) != u32_at(raw, 12)? {
+    if len == 0 || header_checksum(&raw[..12], segment_number) != u32_at(raw, 12)? {
         return None;
     }
     Some(RecordHeader {
@@ -237,9 +237,10 @@ fn parse_header(bytes: &[u8], offset: usize, salt: u64) -> Option<RecordHeader> 
 fn parse_frame(
     bytes: &[u8],
     offset: usize,
-    salt: u64,
+    segment_number: u64,
 ) -> Result<(&[u8], u32, usize), &'static str> {
-    let header = parse_header(bytes, offset, salt).ok_or("the record's header is invalid")?;
+    let header =
+        parse_header(bytes, offset, segment_number).ok_or("the record's header is invalid")?;
     let start = offset + HEADER_LEN;
     let body = bytes
         .get(start..start + header.len)
@@ -297,17 +298,17 @@ pub(crate) enum ScanEnd {
 pub(crate) fn scan(
     bytes: &[u8],
     from: usize,
-    salt: u64,
+    segment_number: u64,
     cipher: Option<&FileCipher>,
     mut on_record: impl FnMut(usize, LogRecord),
 ) -> ScanEnd {
     let mut offset = from;
     loop {
-        let (body, durable, next) = match parse_frame(bytes, offset, salt) {
+        let (body, durable, next) = match parse_frame(bytes, offset, segment_number) {
             Ok(framed) => framed,
-            Err(detail) => return classify_tail(bytes, offset, salt, detail),
+            Err(detail) => return classify_tail(bytes, offset, segment_number, detail),
         };
-        let location = RecordLocation { segment: salt, offset: offset as u64 };
+        let location = RecordLocation { segment: segment_number, offset: offset as u64 };
         match decode_body(body, durable, location, cipher) {
             Ok(LogRecord::Seal) => return ScanEnd::Sealed,
             Ok(record) => {
@@ -321,18 +322,23 @@ pub(crate) fn scan(
 }
 
 /// Decides whether the unreadable record at `offset` is the clean end of the segment, a torn write or corruption.
-fn classify_tail(bytes: &[u8], offset: usize, salt: u64, detail: &'static str) -> ScanEnd {
+fn classify_tail(
+    bytes: &[u8],
+    offset: usize,
+    segment_number: u64,
+    detail: &'static str,
+) -> ScanEnd {
     let corrupted = ScanEnd::Corrupted { offset, detail };
     let tail = &bytes[offset..];
-    let Some(last) = tail.iter().rposition(|byte| *byte != 0) else {
+    let Some(last_nonzero) = tail.iter().rposition(|byte| *byte != 0) else {
         return ScanEnd::Clean { end: offset };
     };
-    let dirty_end = offset + last + 1;
-    if was_durable(bytes, offset, dirty_end, salt) {
+    let dirty_end = offset + last_nonzero + 1;
+    if was_durable(bytes, offset, dirty_end, segment_number) {
         return corrupted;
     }
     let torn = ScanEnd::Torn { end: offset, dirty_end };
-    let span = match parse_header(bytes, offset, salt) {
+    let span = match parse_header(bytes, offset, segment_number) {
         Some(header) => match offset.checked_add(HEADER_LEN + header.len + 1) {
             Some(end) if end <= bytes.len() => offset..end,
             _ => return corrupted,
@@ -346,9 +352,9 @@ fn classify_tail(bytes: &[u8], offset: usize, salt: u64, detail: &'static str) -
     if unfinished || has_lost_sector(bytes, span) { torn } else { corrupted }
 }
 
-/// Returns whether a sector that overlaps `span` contains only zeros from the start of `span` on, as a sector that
-/// never reached the disk does. Nothing after the start of `span` was durable, so the rest of such a sector is lost
-/// too.
+/// Returns whether the record in `span` overlaps a sector that never reached the disk. Such a sector still has its
+/// initial zeros, from the start of the record or sector up to the sector's end. Bytes before the record are not
+/// checked, because an earlier write may have made them durable.
 fn has_lost_sector(bytes: &[u8], span: std::ops::Range<usize>) -> bool {
     let mut start = span.start;
     while start < span.end {
@@ -362,9 +368,9 @@ fn has_lost_sector(bytes: &[u8], span: std::ops::Range<usize>) -> bool {
 }
 
 /// Returns whether a later record proves that the bytes at `offset` had been synced.
-fn was_durable(bytes: &[u8], offset: usize, dirty_end: usize, salt: u64) -> bool {
+fn was_durable(bytes: &[u8], offset: usize, dirty_end: usize, segment_number: u64) -> bool {
     (offset + 1..dirty_end).any(|start| {
-        parse_header(bytes, start, salt).is_some_and(|header| header.durable > offset)
-            && parse_frame(bytes, start, salt).is_ok()
+        parse_header(bytes, start, segment_number).is_some_and(|header| header.durable > offset)
+            && parse_frame(bytes, start, segment_number).is_ok()
     })
 }

@@ -26,7 +26,7 @@ pub(super) fn recover(
     let mut active = None;
     for (expected, &number) in (first..).zip(&numbers) {
         if number != expected {
-            return Err(StorageError::Missing { path: segment::file_path(dir, expected) });
+            return Err(StorageError::MissingSegment { path: segment::file_path(dir, expected) });
         }
         let mut records = Vec::new();
         let (segment, checkpoint, scan_end) = Segment::load(
@@ -50,15 +50,15 @@ pub(super) fn recover(
         active = recover_tail(files, index, segment, &scan_end, number == last)?;
     }
     check_first_entry(files, index, first)?;
-    let active =
-        active.ok_or_else(|| StorageError::Missing { path: segment::file_path(dir, last + 1) })?;
+    let active = active
+        .ok_or_else(|| StorageError::MissingSegment { path: segment::file_path(dir, last + 1) })?;
     index.segments.insert(active.segment.number, active.segment.clone());
     Ok(active)
 }
 
 /// Rewrites and syncs the recovered bytes. A process that was killed between a write and its sync leaves readable bytes
-/// that a power loss can still destroy. After a failed sync the kernel may even consider such bytes written, so a sync
-/// alone is not enough.
+/// that a power loss can still destroy. A sync alone is not enough: after a failed sync the kernel may have marked the
+/// pages clean, and would skip them unless they are written again.
 fn make_durable(files: &LogFiles, segment: &Segment, end: usize) -> Result<(), StorageError> {
     let mut bytes = vec![0; end];
     let result = segment.file.read_at(&mut bytes, 0).and_then(|()| {
@@ -100,7 +100,7 @@ fn check_first_entry(
         return Ok(());
     }
     let path = segment::file_path(&files.dir, first_segment.saturating_sub(1));
-    Err(StorageError::Missing { path })
+    Err(StorageError::MissingSegment { path })
 }
 
 /// Handles the end of a segment, and returns the active segment if this was the last. Only the last segment may lack a

@@ -25,7 +25,7 @@ pub(crate) const FORMAT_ENCRYPTED: u32 = 2;
 /// Offset of the key block in format 2, right after the header fields of format 1.
 const KEY_BLOCK_OFFSET: usize = 100;
 /// Prefix of the HKDF context for segment keys.
-const KEY_PURPOSE: &[u8] = b"cluster log segment";
+const HKDF_CONTEXT_PREFIX: &[u8] = b"cluster log segment";
 
 /// The cluster and the manager that a log belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,9 +65,13 @@ pub(crate) fn parse_number(name: &str) -> Option<u64> {
 }
 
 /// Returns the HKDF context, which binds a key to one segment of one owner.
-fn key_purpose(owner: LogOwner, number: u64) -> Vec<u8> {
+fn hkdf_context(owner: LogOwner, number: u64) -> Vec<u8> {
     let numbers = [owner.cluster_id, owner.node_id, number];
-    KEY_PURPOSE.iter().copied().chain(numbers.into_iter().flat_map(u64::to_le_bytes)).collect()
+    HKDF_CONTEXT_PREFIX
+        .iter()
+        .copied()
+        .chain(numbers.into_iter().flat_map(u64::to_le_bytes))
+        .collect()
 }
 
 fn encode_header(
@@ -139,7 +143,7 @@ impl Segment {
         let path = file_path(dir, number);
         let cipher = match keys {
             Some(keys) => {
-                let created = FileCipher::create(keys, &[&key_purpose(owner, number)]);
+                let created = FileCipher::create(keys, &[&hkdf_context(owner, number)]);
                 Some(created.ok_or_else(|| {
                     StorageError::corrupted(&path, 0, "its key cannot be derived")
                 })?)
@@ -234,7 +238,7 @@ fn open_cipher(
             "the header has no key block",
         ));
     };
-    FileCipher::open(keys, &[&key_purpose(owner, number)], &bytes[12..KEY_BLOCK_OFFSET], block)
+    FileCipher::open(keys, &[&hkdf_context(owner, number)], &bytes[12..KEY_BLOCK_OFFSET], block)
         .map(Some)
         .map_err(|error| key_block_error(path, KEY_BLOCK_OFFSET as u64, error))
 }

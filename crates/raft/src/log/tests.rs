@@ -78,7 +78,7 @@ fn truncation_and_later_appends_survive_restart() {
     append(&log, vec![other.clone()]);
     close(log, thread);
     let (log, thread) = open(&disk).unwrap();
-    assert_eq!(log.bounds().1, Some(LogPosition { term: 2, index: 30 }));
+    assert_eq!(log.purged_and_last().1, Some(LogPosition { term: 2, index: 30 }));
     assert_eq!(read_all(&log).pop(), Some(other));
     close(log, thread);
 }
@@ -100,7 +100,7 @@ fn purge_removes_whole_segments_and_keeps_the_rest() {
         disk.paths().len()
     );
     let (log, thread) = open(&disk.after_power_loss(WriteLoss::All)).unwrap();
-    assert_eq!(log.bounds(), (Some(upto), Some(LogPosition { term: 1, index: 199 })));
+    assert_eq!(log.purged_and_last(), (Some(upto), Some(LogPosition { term: 1, index: 199 })));
     assert_eq!(read_all(&log), (151..200).map(|i| entry(i, 200)).collect::<Vec<_>>());
     assert_eq!(log.vote(), Some(vote), "the vote must outlive the segment that recorded it");
     // A snapshot from the leader may cover more entries than the log contains.
@@ -153,8 +153,9 @@ fn disk_with_unsynced_batch() -> SimDisk {
 fn torn_write_is_truncated_without_losing_synced_entries() {
     let disk = disk_with_unsynced_batch();
     for bytes in 0..=disk.unsynced_bytes() {
-        let after = disk.after_power_loss(WriteLoss::After(bytes));
-        let (log, thread) = open(&after).unwrap_or_else(|error| panic!("{bytes} bytes: {error}"));
+        let crashed_disk = disk.after_power_loss(WriteLoss::AfterBytes(bytes));
+        let (log, thread) =
+            open(&crashed_disk).unwrap_or_else(|error| panic!("{bytes} bytes: {error}"));
         let found = read_all(&log);
         assert!(found.len() >= 3, "{bytes} bytes: only {} entries are left", found.len());
         assert_eq!(
@@ -167,7 +168,7 @@ fn torn_write_is_truncated_without_losing_synced_entries() {
         let next = found.len() as u64;
         append(&log, vec![entry(next, 40)]);
         close(log, thread);
-        let (log, thread) = open(&after).unwrap();
+        let (log, thread) = open(&crashed_disk).unwrap();
         assert_eq!(read_all(&log).len() as u64, next + 1);
         close(log, thread);
     }
@@ -191,9 +192,9 @@ fn recovery_makes_unsynced_entries_durable() {
         let (log, thread) = open(&disk).unwrap();
         let found = read_all(&log);
         assert_eq!(found.len(), 4, "the unsynced entry is readable");
-        let after = disk.after_power_loss(WriteLoss::All);
+        let crashed_disk = disk.after_power_loss(WriteLoss::All);
         close(log, thread);
-        let (log, thread) = open(&after).unwrap();
+        let (log, thread) = open(&crashed_disk).unwrap();
         assert_eq!(read_all(&log), found);
         close(log, thread);
     }
@@ -212,9 +213,9 @@ fn recovery_makes_unsynced_seal_durable() {
     disk.clear_faults();
     let (log, thread) = open(&disk).unwrap();
     let found = read_all(&log);
-    let after = disk.after_power_loss(WriteLoss::All);
+    let crashed_disk = disk.after_power_loss(WriteLoss::All);
     close(log, thread);
-    let (log, thread) = open(&after).unwrap();
+    let (log, thread) = open(&crashed_disk).unwrap();
     assert_eq!(read_all(&log), found);
     close(log, thread);
 }
@@ -223,7 +224,7 @@ fn recovery_makes_unsynced_seal_durable() {
 fn write_with_lost_sectors_is_truncated() {
     let disk = disk_with_unsynced_batch();
     for seed in 1..300 {
-        let (log, thread) = open(&disk.after_power_loss(WriteLoss::Sectors(seed)))
+        let (log, thread) = open(&disk.after_power_loss(WriteLoss::RandomSectors(seed)))
             .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         assert!(read_all(&log).len() >= 3, "seed {seed}");
         close(log, thread);
@@ -242,7 +243,7 @@ fn bit_flip_is_reported_with_file_and_offset() {
     let end = disk.bytes(&path).iter().rposition(|byte| *byte != 0).unwrap();
     for flipped in (0..=end).filter(|flipped| !(128..512).contains(flipped)) {
         let copy = disk.after_power_loss(WriteLoss::All);
-        copy.tamper(&path, |bytes| bytes[flipped] ^= 1 << (flipped % 8));
+        copy.corrupt_file(&path, |bytes| bytes[flipped] ^= 1 << (flipped % 8));
         match open(&copy).map(|_| ()) {
             Err(StorageError::Corrupted { path: reported_path, offset, .. }) => {
                 assert_eq!(reported_path, path);
@@ -267,7 +268,7 @@ fn later_record_distinguishes_corruption_from_lost_sector() {
     append(&log, vec![zeros]);
     append(&log, vec![entry(1, 10)]);
     close(log, thread);
-    disk.tamper(&segment::file_path(dir(), 1), |bytes| bytes[545] ^= 1);
+    disk.corrupt_file(&segment::file_path(dir(), 1), |bytes| bytes[545] ^= 1);
     let error = open(&disk).map(|_| ()).unwrap_err();
     assert!(matches!(error, StorageError::Corrupted { offset: 512, .. }), "{error}");
 }
@@ -281,7 +282,7 @@ fn bit_flip_in_sealed_segment_is_detected() {
     let path = segment::file_path(dir(), 2);
     for offset in (512..3900).step_by(37) {
         let copy = disk.after_power_loss(WriteLoss::All);
-        copy.tamper(&path, |bytes| bytes[offset] ^= 0x10);
+        copy.corrupt_file(&path, |bytes| bytes[offset] ^= 0x10);
         assert!(
             matches!(open(&copy).map(|_| ()), Err(StorageError::Corrupted { .. })),
             "at {offset}"
@@ -295,7 +296,7 @@ fn bit_flip_after_open_fails_the_read() {
     let (log, thread) = open(&disk).unwrap();
     append(&log, (0..40).map(|i| entry(i, 100)).collect());
     // The first entries are no longer in memory.
-    disk.tamper(&segment::file_path(dir(), 1), |bytes| bytes[600] ^= 1);
+    disk.corrupt_file(&segment::file_path(dir(), 1), |bytes| bytes[600] ^= 1);
     let error = log.read(0..1, usize::MAX).unwrap_err();
     assert!(matches!(error, StorageError::Corrupted { offset: 512, .. }), "{error}");
     close(log, thread);
@@ -306,7 +307,7 @@ fn failed_sync_stops_log_without_acknowledging() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     append(&log, vec![entry(0, 10)]);
-    let failure = log.failure();
+    let failure = log.subscribe_failure();
     disk.fail_syncs_after(0);
     let error = run_and_wait(|done| log.append(vec![entry(1, 10)], done)).unwrap_err();
     assert!(matches!(error, StorageError::Stopped { .. }));
@@ -372,16 +373,19 @@ fn foreign_newer_and_truncated_segments_are_rejected() {
 
     let path = segment::file_path(dir(), 1);
     let newer = disk.after_power_loss(WriteLoss::All);
-    newer.tamper(&path, |bytes| {
+    newer.corrupt_file(&path, |bytes| {
         bytes[12] = 3;
         let sum = crc32fast::hash(&bytes[12..512]);
         bytes[8..12].copy_from_slice(&sum.to_le_bytes());
     });
     assert!(matches!(open(&newer).map(|_| ()), Err(StorageError::NewerVersion { found: 3, .. })));
 
-    let cut = disk.after_power_loss(WriteLoss::All);
-    cut.tamper(&path, |bytes| bytes.truncate(2000));
-    assert!(matches!(open(&cut).map(|_| ()), Err(StorageError::Truncated { len: 2000, .. })));
+    let truncated_disk = disk.after_power_loss(WriteLoss::All);
+    truncated_disk.corrupt_file(&path, |bytes| bytes.truncate(2000));
+    assert!(matches!(
+        open(&truncated_disk).map(|_| ()),
+        Err(StorageError::Truncated { len: 2000, .. })
+    ));
 }
 
 #[test]
@@ -394,7 +398,7 @@ fn missing_segment_is_an_error() {
         let copy = disk.after_power_loss(WriteLoss::All);
         copy.remove(&segment::file_path(dir(), number)).unwrap();
         let error = open(&copy).map(|_| ()).unwrap_err();
-        assert!(matches!(error, StorageError::Missing { .. }), "without {number}: {error}");
+        assert!(matches!(error, StorageError::MissingSegment { .. }), "without {number}: {error}");
     }
 }
 

@@ -69,7 +69,7 @@ pub(super) struct LogWriter {
     /// Whether the current batch contains a record that needs a sync.
     must_sync: bool,
     /// Whether the current batch contains a purge, after which old segments can be deleted.
-    purged: bool,
+    has_purge: bool,
 }
 
 impl LogWriter {
@@ -81,7 +81,7 @@ impl LogWriter {
             buffer: Vec::new(),
             batch_entries: Vec::new(),
             must_sync: false,
-            purged: false,
+            has_purge: false,
         }
     }
 
@@ -170,20 +170,20 @@ impl LogWriter {
             let result = match op {
                 WriteOp::Append { entries, done } => {
                     callbacks.push(done);
-                    self.put_entries(entries, failed.is_some())
+                    self.buffer_entries(entries, failed.is_some())
                 }
                 WriteOp::Record { record, done } => {
                     callbacks.push(done);
-                    self.purged |= matches!(record, LogRecord::Purge(_));
+                    self.has_purge |= matches!(record, LogRecord::Purge(_));
                     if failed.is_some() {
                         Ok(())
                     } else {
-                        self.put_and_request_sync(&record, MAX_CONTROL_RECORD_SIZE).map(drop)
+                        self.buffer_and_request_sync(&record, MAX_CONTROL_RECORD_SIZE).map(drop)
                     }
                 }
-                WriteOp::Committed(position) if failed.is_none() => {
-                    self.put(&LogRecord::Committed(position), MAX_CONTROL_RECORD_SIZE).map(drop)
-                }
+                WriteOp::Committed(position) if failed.is_none() => self
+                    .buffer_record(&LogRecord::Committed(position), MAX_CONTROL_RECORD_SIZE)
+                    .map(drop),
                 WriteOp::Committed(_) | WriteOp::Close => Ok(()),
             };
             if let Err(error) = result {
@@ -198,14 +198,14 @@ impl LogWriter {
             self.sync()?;
         }
         self.update_index();
-        if self.purged {
-            self.purged = false;
+        if self.has_purge {
+            self.has_purge = false;
             self.remove_purged_segments()?;
         }
         Ok(())
     }
 
-    fn put_entries(
+    fn buffer_entries(
         &mut self,
         entries: Vec<(u64, LogEntry)>,
         failed: bool,
@@ -215,7 +215,7 @@ impl LogWriter {
         }
         for (serial, entry) in entries {
             let (index, size) = (entry.position.index, entry_size(entry.payload.len()));
-            let offset = self.put_and_request_sync(&LogRecord::Entry(entry), size)?;
+            let offset = self.buffer_and_request_sync(&LogRecord::Entry(entry), size)?;
             self.batch_entries.push((index, serial, self.active.segment.number, offset));
         }
         Ok(())
@@ -223,7 +223,7 @@ impl LogWriter {
 
     /// Adds a record to the buffer and returns its offset. Starts a new segment first if the active segment is full or
     /// has an old key.
-    fn put(&mut self, record: &LogRecord, size: usize) -> Result<u64, StorageError> {
+    fn buffer_record(&mut self, record: &LogRecord, size: usize) -> Result<u64, StorageError> {
         let needed = (size + SEAL_SIZE) as u64;
         let needed_end = self.active.end + self.buffer.len() as u64 + needed;
         if needed_end > self.active.segment.capacity || self.has_old_key() {
@@ -248,14 +248,14 @@ impl LogWriter {
         offset
     }
 
-    /// Like `put`, but also marks the batch as needing a sync. The flag is set last, because a segment rotation in
-    /// `put` syncs only the old segment and clears the flag.
-    fn put_and_request_sync(
+    /// Like `buffer_record`, but also marks the batch as needing a sync. The flag is set last, because `buffer_record`
+    /// may rotate the segment, which syncs only the old segment and clears the flag.
+    fn buffer_and_request_sync(
         &mut self,
         record: &LogRecord,
         size: usize,
     ) -> Result<u64, StorageError> {
-        let offset = self.put(record, size)?;
+        let offset = self.buffer_record(record, size)?;
         self.must_sync = true;
         Ok(offset)
     }
@@ -277,6 +277,7 @@ impl LogWriter {
     fn sync(&mut self) -> Result<(), StorageError> {
         self.flush()?;
         let ActiveSegment { segment, end, durable } = &mut self.active;
+        // A `Mutant` is a deliberate bug that only tests can enable.
         if !is(Mutant::AckBeforeSync) {
             segment.file.sync().map_err(StorageError::io("sync", &segment.path))?;
         }
@@ -310,7 +311,7 @@ impl LogWriter {
     fn remove_purged_segments(&mut self) -> Result<(), StorageError> {
         let unneeded: Vec<Segment> = {
             let mut index = self.shared.index();
-            let keep = index.oldest_needed_segment().unwrap_or(self.active.segment.number);
+            let keep = index.oldest_live_segment().unwrap_or(self.active.segment.number);
             let rest = index.segments.split_off(&keep);
             std::mem::replace(&mut index.segments, rest).into_values().collect()
         };

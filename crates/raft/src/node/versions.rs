@@ -11,20 +11,22 @@ impl RaftNode {
     pub(crate) fn check_versions(&self, command: &[u8]) -> Result<(), VersionConflict> {
         let needed = format::version_of(command);
         let is_leader = || self.leader().is_some_and(|(id, _)| id == self.id());
-        // A manager below the cluster's version stops by itself, and must not block the others.
+        // The cluster's version was already agreed on, so a command within it needs no check. A manager that is older
+        // than the cluster's version stops by itself, and must not block the others.
         if needed <= self.with_view(|view| view.state.version()) || !is_leader() {
             return Ok(());
         }
         let mut members = self.members();
-        // Every supported release reads the old format, so only a manager that is known to be even older prevents it.
+        // Every supported release reads commands from before 0.4.0. For such a command, managers that have not reported
+        // a version are therefore skipped.
         members.retain(|member| {
             needed >= ClusterVersion::V0_4
                 || self.peer_versions().reported_version(member.id).is_some()
         });
         members.sort_by_key(|member| member.id);
-        members
-            .into_iter()
-            .try_for_each(|member| self.peer_versions().check(member.id, member.address, needed))
+        members.into_iter().try_for_each(|member| {
+            self.peer_versions().check_supports(member.id, member.address, needed)
+        })
     }
 
     /// Returns the newest version that all managers are assumed to support, or `None` while a manager's report is still
@@ -45,7 +47,7 @@ impl RaftNode {
 
     /// Checks that a new voter is not older than the oldest current voter or the cluster's version, so that the group
     /// never loses features.
-    pub(crate) fn check_new_voter(&self, id: NodeId) -> Result<(), String> {
+    pub(crate) fn check_new_voter_version(&self, id: NodeId) -> Result<(), String> {
         let versions = self.peer_versions();
         let voters = self.members().into_iter().filter(|member| member.voter && member.id != id);
         let common =

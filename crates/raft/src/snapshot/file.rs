@@ -12,16 +12,17 @@ pub struct SnapshotFile {
     pub(crate) path: PathBuf,
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) len: u64,
-    /// Deletes the temporary file on drop. `None` once the file has been adopted as the current snapshot.
+    /// Deletes the temporary file on drop. `None` once the store has made the file its current snapshot.
     _cleanup: Option<Arc<TmpFileGuard>>,
 }
 
 impl SnapshotFile {
-    pub(super) fn finished(path: PathBuf, file: Arc<dyn DiskFile>, len: u64) -> Self {
+    pub(super) fn from_complete_file(path: PathBuf, file: Arc<dyn DiskFile>, len: u64) -> Self {
         Self { path, file, len, _cleanup: None }
     }
 
-    /// Creates an empty temporary file. It is deleted when the last clone is dropped, unless the store adopts it.
+    /// Creates an empty temporary file. It is deleted when the last clone is dropped, unless the store makes it the
+    /// current snapshot.
     pub(super) fn create_tmp(disk: &Arc<dyn Disk>, path: PathBuf) -> io::Result<Self> {
         // Create the guard first: on a full disk, `create` can fail after it has added the directory entry.
         let guard = TmpFileGuard { disk: disk.clone(), path: path.clone() };
@@ -31,7 +32,7 @@ impl SnapshotFile {
 
     /// Returns a placeholder for the case that no snapshot exists.
     pub(crate) fn placeholder() -> Self {
-        Self::finished(PathBuf::new(), Arc::new(PlaceholderFile), 0)
+        Self::from_complete_file(PathBuf::new(), Arc::new(PlaceholderFile), 0)
     }
 }
 
@@ -41,7 +42,8 @@ impl std::fmt::Debug for SnapshotFile {
     }
 }
 
-/// Deletes a temporary file that was not adopted because it was incomplete, corrupted or not needed.
+/// Deletes a temporary file that did not become the current snapshot because it was incomplete, corrupted or not
+/// needed.
 pub(super) struct TmpFileGuard {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -50,7 +52,7 @@ pub(super) struct TmpFileGuard {
 impl Drop for TmpFileGuard {
     fn drop(&mut self) {
         let Err(error) = self.disk.remove(&self.path) else { return };
-        // An adopted file has been renamed, so `NotFound` is expected.
+        // A file that became the current snapshot has been renamed, so `NotFound` is expected.
         if error.kind() != io::ErrorKind::NotFound {
             tracing::warn!(path = %self.path.display(), %error, "failed to remove a temporary snapshot file");
         }

@@ -1,6 +1,7 @@
 //! A plaintext view of an encrypted snapshot, which decrypts blocks as they are read.
 //!
-//! All blocks except the last two are full, so plaintext offsets can be converted to file offsets arithmetically.
+//! All blocks are full, except the last data block and the empty end block, so plaintext offsets can be converted to
+//! file offsets arithmetically.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -21,7 +22,7 @@ struct PlaintextView {
     header: Vec<u8>,
     encrypted: SnapshotFile,
     /// Offset of the first block in the encrypted file.
-    start: u64,
+    body_start: u64,
     cipher: FileCipher,
     len: u64,
     /// The number and plaintext of the most recently read block, including its block header.
@@ -34,26 +35,32 @@ pub(super) fn view(
     start: u64,
     cipher: FileCipher,
 ) -> Result<SnapshotFile, StorageError> {
-    let (head, tag) = (BLOCK_HEADER_BYTES as u64, TAG_LEN as u64);
+    let (header_len, tag) = (BLOCK_HEADER_BYTES as u64, TAG_LEN as u64);
     let truncated = || StorageError::Truncated {
         path: encrypted.path.clone(),
         len: encrypted.len,
-        expected: start + head + tag,
+        expected: start + header_len + tag,
     };
-    let body_len = encrypted.len.checked_sub(start + head + tag).ok_or_else(truncated)?;
-    let (full, rest) = (body_len / ENCRYPTED_BLOCK_LEN, body_len % ENCRYPTED_BLOCK_LEN);
+    let body_len = encrypted.len.checked_sub(start + header_len + tag).ok_or_else(truncated)?;
+    let (full_blocks, rest) = (body_len / ENCRYPTED_BLOCK_LEN, body_len % ENCRYPTED_BLOCK_LEN);
     let rest = if rest == 0 { 0 } else { rest.checked_sub(tag).ok_or_else(truncated)? };
-    let len = header.len() as u64 + full * PLAINTEXT_BLOCK_LEN + rest + head;
+    let len = header.len() as u64 + full_blocks * PLAINTEXT_BLOCK_LEN + rest + header_len;
     let path = encrypted.path.clone();
-    let view =
-        PlaintextView { header, encrypted, start, cipher, len, cached_block: Mutex::new(None) };
-    Ok(SnapshotFile::finished(path, Arc::new(view), len))
+    let view = PlaintextView {
+        header,
+        encrypted,
+        body_start: start,
+        cipher,
+        len,
+        cached_block: Mutex::new(None),
+    };
+    Ok(SnapshotFile::from_complete_file(path, Arc::new(view), len))
 }
 
 impl PlaintextView {
     /// Decrypts block `number`, and returns it with its plaintext block header.
     fn decrypt_block(&self, number: u64) -> io::Result<Vec<u8>> {
-        let offset = self.start + number * ENCRYPTED_BLOCK_LEN;
+        let offset = self.body_start + number * ENCRYPTED_BLOCK_LEN;
         let end = self.encrypted.len.min(offset + ENCRYPTED_BLOCK_LEN);
         let corrupted = |detail| {
             io::Error::other(StorageError::corrupted(&self.encrypted.path, offset, detail).chain())
@@ -111,9 +118,9 @@ impl PlaintextView {
         }
     }
 
-    /// Returns the number of blocks that start at a multiple of the block length.
+    /// Returns the number of blocks, not counting the empty end block, but at least one.
     fn data_block_count(&self) -> u64 {
-        let body = self.encrypted.len - self.start - (BLOCK_HEADER_BYTES + TAG_LEN) as u64;
+        let body = self.encrypted.len - self.body_start - (BLOCK_HEADER_BYTES + TAG_LEN) as u64;
         body.div_ceil(ENCRYPTED_BLOCK_LEN).max(1)
     }
 

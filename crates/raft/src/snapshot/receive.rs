@@ -69,8 +69,8 @@ impl IncomingSnapshot {
         self.received
     }
 
-    /// Verifies and syncs the received file. An error here only fails the transfer; during installation it would stop
-    /// the manager.
+    /// Verifies and syncs the received file. Corruption is checked here because an error at this point only fails the
+    /// transfer, whereas an error while openraft installs the snapshot would stop the manager.
     pub(crate) fn finish(self) -> Result<SnapshotFile, StorageError> {
         let Self { store, file, received: len, stage, .. } = self;
         if matches!(stage, ReceiveStage::Header | ReceiveStage::Block { .. }) {
@@ -116,7 +116,7 @@ fn consume_next(
                 out.copy_from_slice(found.ok_or(std::io::ErrorKind::UnexpectedEof)?);
                 Ok(())
             };
-            let SnapshotHeader { meta, start, .. } =
+            let SnapshotHeader { meta, body_offset: start, .. } =
                 store.parse_header(&file.path, bytes.len() as u64, read)?;
             let cipher = store.new_cipher(&file.path)?;
             let header = store.encode_header(&file.path, &meta, cipher.as_ref())?;

@@ -4,7 +4,7 @@ use cluster_archive::blocks::BLOCK_PAYLOAD_BYTES;
 
 use super::*;
 use crate::disk::sim::{SimDisk, WriteLoss};
-use crate::tests::fixture::{big_state, meta_at};
+use crate::tests::fixture::{big_state, snapshot_meta_at};
 
 fn dir() -> &'static Path {
     Path::new("/raft/snapshots")
@@ -18,8 +18,8 @@ fn disk_with_snapshot() -> (SimDisk, State) {
     let disk = SimDisk::default();
     let state = big_state(3000);
     let store = open(&disk).unwrap();
-    store.write(&meta_at(1, 5), &State::default()).unwrap();
-    store.write(&meta_at(2, 900), &state).unwrap();
+    store.write(&snapshot_meta_at(1, 5), &State::default()).unwrap();
+    store.write(&snapshot_meta_at(2, 900), &state).unwrap();
     (disk, state)
 }
 
@@ -28,7 +28,7 @@ fn only_newest_snapshot_remains_after_power_loss() {
     let (disk, state) = disk_with_snapshot();
     let store = open(&disk.after_power_loss(WriteLoss::All)).unwrap();
     let (meta, file) = store.current().unwrap();
-    assert_eq!(meta, meta_at(2, 900));
+    assert_eq!(meta, snapshot_meta_at(2, 900));
     let (_, read) = store.read(&file).unwrap();
     assert!(read == state, "the snapshot contains a different state");
     assert_eq!(disk.paths().len(), 1);
@@ -41,7 +41,7 @@ fn bit_flip_is_reported_with_file_name() {
     let len = disk.bytes(&path).len();
     for offset in (0..len).step_by(13) {
         let copy = disk.after_power_loss(WriteLoss::All);
-        copy.tamper(&path, |bytes| bytes[offset] ^= 4);
+        copy.corrupt_file(&path, |bytes| bytes[offset] ^= 4);
         let result = open(&copy).and_then(|store| {
             let (_, file) = store.current().unwrap();
             store.read(&file)
@@ -58,7 +58,7 @@ fn truncated_or_foreign_snapshot_is_rejected() {
     let len = disk.bytes(&path).len();
     for keep in [0, 10, 40, len / 2, len - 8, len - 1] {
         let copy = disk.after_power_loss(WriteLoss::All);
-        copy.tamper(&path, |bytes| bytes.truncate(keep));
+        copy.corrupt_file(&path, |bytes| bytes.truncate(keep));
         let result = open(&copy).and_then(|store| {
             let (_, file) = store.current().unwrap();
             store.read(&file)
@@ -78,7 +78,7 @@ fn received_snapshot_is_verified_before_use() {
     let mut incoming = store.receive().unwrap();
     bytes.chunks(1000).for_each(|chunk| incoming.write(chunk).unwrap());
     let file = incoming.finish().unwrap();
-    store.adopt(&meta_at(2, 900), file).unwrap();
+    store.make_current(&snapshot_meta_at(2, 900), file).unwrap();
     assert!(store.current().is_some());
 
     let middle = bytes.len() / 2;
@@ -95,10 +95,10 @@ fn received_snapshot_is_verified_before_use() {
 fn older_snapshot_does_not_replace_newer() {
     let disk = SimDisk::default();
     let store = open(&disk).unwrap();
-    store.write(&meta_at(1, 50), &State::default()).unwrap();
+    store.write(&snapshot_meta_at(1, 50), &State::default()).unwrap();
     // A local snapshot finishes after the leader has sent a newer snapshot.
-    store.write(&meta_at(1, 41), &State::default()).unwrap();
-    assert_eq!(store.current().unwrap().0, meta_at(1, 50));
+    store.write(&snapshot_meta_at(1, 41), &State::default()).unwrap();
+    assert_eq!(store.current().unwrap().0, snapshot_meta_at(1, 50));
     assert_eq!(disk.paths().len(), 1, "the older snapshot was left behind: {:?}", disk.paths());
 }
 
@@ -117,7 +117,7 @@ fn unadopted_files_are_deleted() {
     assert!(disk.paths().is_empty(), "an unused received snapshot was left behind");
 
     disk.limit_space(100);
-    let error = store.write(&meta_at(1, 5), &big_state(3000)).map(|_| ()).unwrap_err();
+    let error = store.write(&snapshot_meta_at(1, 5), &big_state(3000)).map(|_| ()).unwrap_err();
     assert!(error.chain().contains("No space left"), "{}", error.chain());
     assert!(disk.paths().is_empty(), "an unfinished snapshot was left behind");
 }
@@ -137,7 +137,7 @@ mod sealed {
 
     fn disk_with_snapshot(keys: &Keyring, state: &State) -> SimDisk {
         let disk = SimDisk::default();
-        open_with(&disk, keys).unwrap().write(&meta_at(2, 900), state).unwrap();
+        open_with(&disk, keys).unwrap().write(&snapshot_meta_at(2, 900), state).unwrap();
         disk
     }
 
@@ -159,13 +159,13 @@ mod sealed {
         let len = disk.bytes(&path).len();
         for offset in (0..len).step_by(13) {
             let copy = disk.after_power_loss(WriteLoss::All);
-            copy.tamper(&path, |bytes| bytes[offset] ^= 4);
+            copy.corrupt_file(&path, |bytes| bytes[offset] ^= 4);
             let error = read(&copy).unwrap_err();
             assert!(error.to_string().contains("00000000000000000900"), "at {offset}: {error}");
         }
         for keep in [0, 10, 40, len / 2, len - 8, len - 1] {
             let copy = disk.after_power_loss(WriteLoss::All);
-            copy.tamper(&path, |bytes| bytes.truncate(keep));
+            copy.corrupt_file(&path, |bytes| bytes.truncate(keep));
             assert!(matches!(read(&copy), Err(StorageError::Truncated { .. })), "kept {keep}");
         }
         let other = SnapshotStore::open(Arc::new(disk), dir(), 7).map(|_| ());
@@ -199,8 +199,10 @@ mod sealed {
         let (keys, disk) = (keys(), SimDisk::default());
         let store = open_with(&disk, &keys).unwrap();
         disk.limit_space(BLOCK_PAYLOAD_BYTES as u64 / 2);
-        let error =
-            store.write(&meta_at(1, 5), &incompressible_state(20_000)).map(|_| ()).unwrap_err();
+        let error = store
+            .write(&snapshot_meta_at(1, 5), &incompressible_state(20_000))
+            .map(|_| ())
+            .unwrap_err();
         assert!(error.chain().contains("cannot write the snapshot"), "{}", error.chain());
         assert!(disk.paths().is_empty(), "an unfinished snapshot was left behind");
     }
@@ -231,7 +233,7 @@ mod sealed {
                 bytes.chunks(chunk).for_each(|chunk| incoming.write(chunk).unwrap());
                 assert_eq!(incoming.len(), plain.len);
                 let file = incoming.finish().unwrap();
-                let file = store.adopt(&meta, file).unwrap();
+                let file = store.make_current(&meta, file).unwrap();
                 let (read_meta, read) = store.read(&file).unwrap();
                 assert_eq!(read_meta, meta);
                 assert_same_state(&read, &state);

@@ -25,7 +25,7 @@ async fn writes_through_any_manager_are_visible_everywhere() {
         // The write is visible immediately on the manager that proposed it.
         assert!(manager.node().view().state.node(NodeId(number)).is_some());
         for reader in &group.managers {
-            let view = reader.node().read_index().await.unwrap();
+            let view = reader.node().linearizable_read().await.unwrap();
             assert!(view.applied_index >= applied.index);
             assert!(view.state.node(NodeId(number)).is_some());
         }
@@ -66,7 +66,7 @@ async fn overlapping_proposals_are_all_applied() {
     for result in join_all(writes).await {
         result.unwrap();
     }
-    let view = group.managers[1].node().read_index().await.unwrap();
+    let view = group.managers[1].node().linearizable_read().await.unwrap();
     assert_eq!(view.state.node_count(), 600);
     group.assert_converged(view.applied_index).await;
 }
@@ -187,7 +187,7 @@ async fn failover_loses_no_acknowledged_write() {
         manager.start().await;
     }
     let leader = group.leader().await;
-    let view = group.managers[(leader + 1) % 3].node().read_index().await.unwrap();
+    let view = group.managers[(leader + 1) % 3].node().linearizable_read().await.unwrap();
     let lost: Vec<_> =
         acknowledged.iter().filter(|number| view.state.node(NodeId(**number)).is_none()).collect();
     assert!(
@@ -216,13 +216,13 @@ async fn offline_follower_catches_up_from_snapshot() {
     }
     let purged = poll_until(hang_timeout(), || {
         let status = group.managers[leader].node().status();
-        status.purged.filter(|purged| *purged > 100 && status.snapshot.is_some())
+        status.purged_index.filter(|purged| *purged > 100 && status.snapshot_index.is_some())
     });
     purged.await.expect("the log was not purged");
     group.managers[offline].start().await;
     let index = group.managers[leader].node().propose(write_command(2000)).await.unwrap().index;
     assert!(group.managers[offline].node().wait_applied(index, Duration::from_secs(10)).await);
-    assert!(group.managers[offline].node().status().snapshot.is_some());
+    assert!(group.managers[offline].node().status().snapshot_index.is_some());
     group.assert_converged(index).await;
 
     // The follower also restarts from the received snapshot.
@@ -236,11 +236,11 @@ async fn command_bytes_trigger_a_snapshot() {
     let group = TestGroup::start(1, |config| config.snapshot_bytes = 500).await;
     let leader = group.leader().await;
     let node = group.managers[leader].node();
-    assert!(node.status().snapshot.is_none());
+    assert!(node.status().snapshot_index.is_none());
     for number in 1000..1100 {
         node.propose(write_command(number)).await.unwrap();
     }
-    let snapshot = poll_until(hang_timeout(), || node.status().snapshot);
+    let snapshot = poll_until(hang_timeout(), || node.status().snapshot_index);
     snapshot.await.expect("no snapshot was written");
 }
 
@@ -253,7 +253,7 @@ async fn idle_period_after_burst_triggers_a_snapshot() {
     for number in 1000..1200 {
         node.propose(write_command(number)).await.unwrap();
     }
-    let full_snapshot = || node.status().snapshot.filter(|index| *index >= 200);
+    let full_snapshot = || node.status().snapshot_index.filter(|index| *index >= 200);
     poll_until(hang_timeout(), full_snapshot).await.expect("no snapshot covers all writes");
 }
 
@@ -273,7 +273,7 @@ async fn requests_without_quorum_time_out_with_reason() {
         let error = outcome.expect("the write hangs").unwrap_err();
         assert!(error.to_string().contains("majority"), "{error}");
     }
-    let outcome = timeout(hang_timeout(), isolated.read_index()).await;
+    let outcome = timeout(hang_timeout(), isolated.linearizable_read()).await;
     let error = outcome.expect("the read hangs").unwrap_err();
     assert!(error.to_string().contains("majority"), "{error}");
     // Stale reads still work, and the manager stops reporting itself as the leader.
@@ -336,10 +336,13 @@ async fn leadership_can_be_transferred() {
 async fn locked_or_foreign_directory_is_rejected() {
     let mut group = TestGroup::start(1, default_config).await;
     let config = group.managers[0].config.clone();
-    assert!(RaftNode::has_state(&*config.disk, &config.dir).unwrap());
-    assert!(!RaftNode::has_state(&*config.disk, &group.dir.path().join("nothing")).unwrap());
+    assert!(RaftNode::dir_has_log(&*config.disk, &config.dir).unwrap());
+    assert!(!RaftNode::dir_has_log(&*config.disk, &group.dir.path().join("nothing")).unwrap());
     let second = RaftNode::start(config.clone(), connector()).await.map(|_| ());
-    assert!(matches!(second, Err(StartError::Storage(StorageError::InUse { .. }))), "{second:?}");
+    assert!(
+        matches!(second, Err(StartError::Storage(StorageError::DirLocked { .. }))),
+        "{second:?}"
+    );
     group.managers[0].kill().await;
     let mut foreign = config;
     foreign.cluster_id.0 = CLUSTER.0 + 1;
@@ -359,7 +362,7 @@ async fn shutdown_unlocks_directory_and_keeps_state() {
     group.managers[0].node().shutdown().await;
     group.managers[0].kill().await;
     group.managers[0].start().await;
-    let view = group.managers[0].node().read_index().await.unwrap();
+    let view = group.managers[0].node().linearizable_read().await.unwrap();
     assert!(view.state.node(NodeId(1)).is_some());
 }
 

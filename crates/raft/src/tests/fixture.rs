@@ -51,7 +51,7 @@ pub(crate) fn big_state(nodes: u64) -> State {
     state
 }
 
-pub(crate) fn meta_at(term: u64, index: u64) -> SnapshotMeta {
+pub(crate) fn snapshot_meta_at(term: u64, index: u64) -> SnapshotMeta {
     let id = LogId { leader_id: CommittedLeaderId::new(term), index };
     let members =
         Membership::new(vec![[1].into()], BTreeMap::from([(1, Node::new("a:1"))])).unwrap();

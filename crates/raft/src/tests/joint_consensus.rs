@@ -33,8 +33,9 @@ async fn leader_finishes_interrupted_joint_change() {
         || Membership::new(vec![[1, 2].into(), [1, 2, 3].into()], nodes.clone()).expect("two sets");
     let first = group.managers[0].node();
     first.raft().append_membership(joint_config(), Payload::Blank, []).await.unwrap();
-    let is_uniform = |node: &RaftNode| (voter_sets(node) == [[1, 2, 3].into()]).then_some(());
-    poll_until(hang_timeout(), || is_uniform(first))
+    let has_one_voter_set =
+        |node: &RaftNode| (voter_sets(node) == [[1, 2, 3].into()]).then_some(());
+    poll_until(hang_timeout(), || has_one_voter_set(first))
         .await
         .expect("the group is still in joint consensus");
 
@@ -48,17 +49,17 @@ async fn leader_finishes_interrupted_joint_change() {
 async fn cancelled_request_does_not_interrupt_change() {
     let group = two_voters_and_a_learner().await;
     let first = group.managers[0].node();
-    let spare = group.managers[2].id;
+    let learner_id = group.managers[2].id;
     for round in 0..20 {
         let timeout = Duration::from_micros(500 * round);
         // The change may or may not finish before the timeout.
-        let _ = tokio::time::timeout(timeout, first.promote_learner(spare)).await;
+        let _ = tokio::time::timeout(timeout, first.promote_learner(learner_id)).await;
         // Whether or not the change was started, the group must end up with a single voter set.
-        let is_uniform = || (voter_sets(first).len() == 1).then_some(());
-        poll_until(hang_timeout(), is_uniform)
+        let has_one_voter_set = || (voter_sets(first).len() == 1).then_some(());
+        poll_until(hang_timeout(), has_one_voter_set)
             .await
             .expect("the group is still in joint consensus");
-        first.demote_voter(spare).await.unwrap();
+        first.demote_voter(learner_id).await.unwrap();
         assert_eq!(voter_sets(first), [[1, 2].into()]);
     }
 }

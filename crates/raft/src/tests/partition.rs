@@ -41,7 +41,7 @@ impl RelayNetwork {
         })
     }
 
-    fn cut(&self, from: NodeId, to: SocketAddr) {
+    fn block_link(&self, from: NodeId, to: SocketAddr) {
         // Create the relay if this link has not been used yet.
         self.connector(from)(&to.to_string(), Duration::from_secs(1)).unwrap();
         self.0.lock().unwrap()[&(from, to.to_string())].1.abort();
@@ -74,8 +74,8 @@ async fn leader_without_quorum_does_not_block_election() {
     group.managers[dead].kill().await;
     for other in [one, two] {
         let [leader_side, other_side] = [leader, other].map(|index| &group.managers[index]);
-        network.cut(leader_side.id, other_side.address);
-        network.cut(other_side.id, leader_side.address);
+        network.block_link(leader_side.id, other_side.address);
+        network.block_link(other_side.id, leader_side.address);
     }
     let cut_at = Instant::now();
     let mut number = 1000;

@@ -37,7 +37,7 @@ async fn rolled_back_manager_does_not_participate() {
     let restored = roll_back_a_follower(&mut group).await;
     group.managers[restored].start().await;
     let node = group.managers[restored].node();
-    let reason = tokio::time::timeout(hang_timeout(), node.wait_for_rollback()).await;
+    let reason = tokio::time::timeout(hang_timeout(), node.wait_for_log_rollback()).await;
     let reason = reason.expect("the rollback is detected");
     assert!(reason.contains("went back in time"), "{reason}");
 
@@ -72,15 +72,16 @@ async fn rollback_is_detected_after_full_restart() {
         group.managers[index].start().await;
     }
     let node = group.managers[restored].node();
-    tokio::time::timeout(hang_timeout(), node.wait_for_rollback())
+    tokio::time::timeout(hang_timeout(), node.wait_for_log_rollback())
         .await
         .expect("the rollback is detected");
     let leader = group.leader().await;
-    let view = group.managers[leader].node().read_index().await.unwrap();
+    let view = group.managers[leader].node().linearizable_read().await.unwrap();
     assert_eq!(view.state.node_count(), 101, "no acknowledged write is lost");
 }
 
-/// Only the manager's certificate was restored. It looks like a new manager, which would vote for any candidate.
+/// Only the manager's certificate was restored, not its log. The manager then looks like a new manager, which would
+/// vote for any candidate.
 #[tokio::test(flavor = "multi_thread")]
 async fn manager_with_lost_log_does_not_vote() {
     let mut group = TestGroup::start(3, |_| {}).await;
@@ -101,7 +102,7 @@ async fn manager_with_lost_log_does_not_vote() {
 
     group.managers[leader].start().await;
     let node = group.managers[lost].node();
-    let reason = tokio::time::timeout(hang_timeout(), node.wait_for_rollback()).await;
+    let reason = tokio::time::timeout(hang_timeout(), node.wait_for_log_rollback()).await;
     let reason = reason.expect("the lost log is detected");
     assert!(reason.contains("went back in time"), "{reason}");
     group.leader().await;

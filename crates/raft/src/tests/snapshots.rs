@@ -45,7 +45,7 @@ async fn snapshot_failure_on_full_disk_is_retried() {
 
     disks.iter().for_each(SimDisk::clear_faults);
     let all_saved = || {
-        let has_snapshot = |node: &crate::RaftNode| node.status().snapshot.is_some();
+        let has_snapshot = |node: &crate::RaftNode| node.status().snapshot_index.is_some();
         (failures().is_empty() && group.managers.iter().all(|m| has_snapshot(m.node())))
             .then_some(())
     };

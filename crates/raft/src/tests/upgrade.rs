@@ -169,7 +169,8 @@ async fn followers_learn_all_peer_versions() {
     let all: Vec<u64> = group.managers.iter().map(|manager| manager.id.0).collect();
     let deadline = Instant::now() + hang_timeout();
     for manager in &group.managers {
-        while manager.node().peer_versions().all().into_keys().collect::<Vec<_>>() != all {
+        while manager.node().peer_versions().known_versions().into_keys().collect::<Vec<_>>() != all
+        {
             assert!(Instant::now() < deadline, "a manager did not learn all versions");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

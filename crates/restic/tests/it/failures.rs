@@ -19,7 +19,7 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 use crate::servers::S3_CREDENTIALS;
-use crate::{LABEL, init_repository, read_dump, repository_at};
+use crate::{METADATA, init_repository, read_dump, repository_at};
 
 #[tokio::test]
 async fn missing_binary_missing_repository_and_wrong_password_differ() {
@@ -27,10 +27,10 @@ async fn missing_binary_missing_repository_and_wrong_password_differ() {
     let missing = repository_at(dir.path().join("nowhere").to_str().unwrap(), "");
     assert!(matches!(missing.snapshots().await, Err(ResticError::Missing { .. })));
     let no_binary = missing.with_program(dir.path().join("restic"));
-    assert!(matches!(no_binary.open().await, Err(ResticError::NotInstalled { .. })));
+    assert!(matches!(no_binary.open_or_init().await, Err(ResticError::NotInstalled { .. })));
     let wrong_password =
         ResticRepository::new(init_repository(dir.path()).await.target().clone(), "another");
-    assert!(matches!(wrong_password.open().await, Err(ResticError::WrongPassword { .. })));
+    assert!(matches!(wrong_password.open_or_init().await, Err(ResticError::WrongPassword { .. })));
 }
 
 #[tokio::test]
@@ -63,9 +63,9 @@ async fn failed_empty_or_cancelled_stream_leaves_no_snapshot() {
     let repository = init_repository(dir.path()).await;
     // The data exceeds the pipe buffer, so restic must have started reading, and therefore holds its lock.
     let rows = || repeat(b'x').take(1 << 20);
-    let failed = repository.store_stream(LABEL, "dump", rows(), async { Err("code 1".into()) });
+    let failed = repository.store_stream(METADATA, "dump", rows(), async { Err("code 1".into()) });
     assert_eq!(failed.await.unwrap_err().to_string(), "code 1");
-    let empty = repository.store_stream(LABEL, "dump", &b""[..], async { Ok(()) }).await;
+    let empty = repository.store_stream(METADATA, "dump", &b""[..], async { Ok(()) }).await;
     assert!(matches!(empty, Err(ResticError::Stream(_))), "{empty:?}");
     let (consumed_tx, consumed_rx) = oneshot::channel();
     let endless = async {
@@ -73,7 +73,7 @@ async fn failed_empty_or_cancelled_stream_leaves_no_snapshot() {
         std::future::pending().await
     };
     tokio::select! {
-        result = repository.store_stream(LABEL, "dump", rows(), endless) => panic!("{result:?}"),
+        result = repository.store_stream(METADATA, "dump", rows(), endless) => panic!("{result:?}"),
         _ = consumed_rx => {}
     }
     assert_eq!(count_locks(dir.path()), 1);
@@ -95,7 +95,7 @@ async fn killed_parent_leaves_no_partial_snapshot() {
             raise(Signal::SIGKILL).map_err(|errno| errno.to_string())
         };
         let stored =
-            repository.store_stream(LABEL, "dump", repeat(b'x').take(1 << 20), kill_self).await;
+            repository.store_stream(METADATA, "dump", repeat(b'x').take(1 << 20), kill_self).await;
         panic!("still alive: {stored:?}");
     }
     // As a subreaper, this process adopts the orphaned restic and can wait for it.
@@ -134,14 +134,14 @@ async fn process_with_reused_pid_is_not_signaled() {
     symlink(restic.unwrap(), &database).unwrap();
     let (owner, repository) =
         (repository.clone().with_program(database), repository.with_program(program));
-    let store = || repository.store_stream(LABEL, "dump", &b"rows"[..], async { Ok(()) });
+    let store = || repository.store_stream(METADATA, "dump", &b"rows"[..], async { Ok(()) });
 
     let concurrent_backup = async {
         store().await.unwrap();
         Err("given up".to_owned())
     };
     owner
-        .store_stream(LABEL, "dump", repeat(b'x').take(1 << 20), concurrent_backup)
+        .store_stream(METADATA, "dump", repeat(b'x').take(1 << 20), concurrent_backup)
         .await
         .unwrap_err();
     assert_eq!((unlock_marker.exists(), count_locks(dir.path())), (false, 1));
@@ -167,9 +167,9 @@ async fn full_target_is_reported_and_stays_readable() {
     fs::create_dir(&disk).unwrap();
     mount(Some("small"), &disk, Some("tmpfs"), MsFlags::empty(), Some("size=1m")).unwrap();
     let repository = init_repository(dir.path()).await;
-    let id = repository.store_bytes(LABEL, "dump", b"rows").await.unwrap();
+    let id = repository.store_bytes(METADATA, "dump", b"rows").await.unwrap();
     fs::write(disk.join("ballast"), vec![1; 1 << 20]).unwrap_err();
-    let more = repository.store_bytes(LABEL, "dump", b"more").await;
+    let more = repository.store_bytes(METADATA, "dump", b"more").await;
     assert!(matches!(more, Err(ResticError::Full { .. })), "{more:?}");
     assert_eq!(read_dump(&repository, &id).await, b"rows");
     umount2(&disk, MntFlags::MNT_DETACH).unwrap();
@@ -181,7 +181,7 @@ async fn unresponsive_server_causes_stall_error() {
     let address = format!("s3:http://{}/bucket", listener.local_addr().unwrap());
     let opened = repository_at(&address, S3_CREDENTIALS)
         .with_stall_timeout(Duration::from_secs(1))
-        .open()
+        .open_or_init()
         .await;
     assert!(matches!(opened, Err(ResticError::Stalled { .. })), "{opened:?}");
 }

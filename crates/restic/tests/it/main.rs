@@ -8,11 +8,11 @@ mod snapshots;
 
 use std::path::Path;
 
-use cluster_restic::{RepositoryTarget, ResticRepository, SnapshotLabel};
+use cluster_restic::{NewSnapshotMetadata, RepositoryTarget, ResticRepository};
 
 const PASSWORD: &str = "the password of these tests";
-const LABEL: SnapshotLabel<'static> =
-    SnapshotLabel { host: "db-1", method: "dump", is_set_aside: false };
+const METADATA: NewSnapshotMetadata<'static> =
+    NewSnapshotMetadata { host: "db-1", method: "dump", is_set_aside: false };
 
 fn repository_at(address: &str, credentials: &str) -> ResticRepository {
     ResticRepository::new(RepositoryTarget::new(address, credentials.as_bytes()).unwrap(), PASSWORD)
@@ -22,7 +22,7 @@ fn repository_at(address: &str, credentials: &str) -> ResticRepository {
 async fn init_repository(dir: &Path) -> ResticRepository {
     let repository = repository_at(dir.join("repository").to_str().unwrap(), "");
     let repository = repository.with_work_dir(dir.join("work"));
-    assert_eq!(repository.open().await.unwrap(), []);
+    assert_eq!(repository.open_or_init().await.unwrap(), []);
     repository
 }
 

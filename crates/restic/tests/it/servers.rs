@@ -11,14 +11,14 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpListener;
 use tokio::process::Command;
 
-use crate::{LABEL, read_dump, repository_at};
+use crate::{METADATA, read_dump, repository_at};
 
 pub const S3_CREDENTIALS: &str =
     "AWS_ACCESS_KEY_ID=testing-id\nAWS_SECRET_ACCESS_KEY=testing-secret\n";
 
 async fn round_trip(repository: &ResticRepository) {
-    assert_eq!(repository.open().await.unwrap(), []);
-    let id = repository.store_bytes(LABEL, "dump", b"rows").await.unwrap();
+    assert_eq!(repository.open_or_init().await.unwrap(), []);
+    let id = repository.store_bytes(METADATA, "dump", b"rows").await.unwrap();
     assert_eq!(read_dump(repository, &id).await, b"rows");
 }
 
@@ -51,7 +51,7 @@ async fn s3_round_trips_and_reports_unreachable_server() {
         repository_at(&format!("s3:{url}/backups/state"), S3_CREDENTIALS).snapshots().await;
     assert!(matches!(sibling, Err(ResticError::Missing { .. })), "{sibling:?}");
     moto.kill().await.unwrap();
-    let unreachable = repository.open().await;
+    let unreachable = repository.open_or_init().await;
     assert!(matches!(unreachable, Err(ResticError::Unreachable { .. })), "{unreachable:?}");
 }
 
@@ -101,11 +101,11 @@ async fn sftp_uses_credentials_and_rejects_wrong_keys() {
     round_trip(&with_keys(&user, &host)).await;
     assert!(dir.path().join("volumes/db/1/config").exists());
     for wrong in [with_keys(&user, &user), with_keys(&host, &host)] {
-        let opened = wrong.open().await;
+        let opened = wrong.open_or_init().await;
         assert!(matches!(opened, Err(ResticError::Denied { .. })), "{opened:?}");
     }
     server_task.abort();
     server_task.await.unwrap_err();
-    let unreachable = with_keys(&user, &host).open().await;
+    let unreachable = with_keys(&user, &host).open_or_init().await;
     assert!(matches!(unreachable, Err(ResticError::Unreachable { .. })), "{unreachable:?}");
 }

@@ -3,9 +3,9 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 
-use cluster_restic::{ResticError, SnapshotLabel, SnapshotRetention};
+use cluster_restic::{NewSnapshotMetadata, ResticError, SnapshotRetention};
 
-use crate::{LABEL, init_repository, read_dump};
+use crate::{METADATA, init_repository, read_dump};
 
 #[tokio::test]
 async fn restore_preserves_owners_modes_links_and_xattrs() {
@@ -21,7 +21,7 @@ async fn restore_preserves_owners_modes_links_and_xattrs() {
         fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
     }
     let repository = init_repository(dir.path()).await.with_low_priority();
-    let label = SnapshotLabel { method: "in-use", ..LABEL };
+    let label = NewSnapshotMetadata { method: "in-use", ..METADATA };
     let id = repository.store_dir(label, &source, 4).await.unwrap();
     let [listed] = &repository.snapshots().await.unwrap()[..] else {
         panic!("expected one snapshot")
@@ -60,7 +60,7 @@ async fn backup_tolerates_vanishing_files() {
         }
     };
     let id = tokio::select! {
-        stored = repository.store_dir(LABEL, &source, 0) => stored.unwrap(),
+        stored = repository.store_dir(METADATA, &source, 0) => stored.unwrap(),
         () = churn => unreachable!(),
     };
     let mut contents = Vec::new();
@@ -73,13 +73,15 @@ async fn retention_forgets_only_routine_snapshots_of_host() {
     let dir = tempfile::tempdir().unwrap();
     let repository = init_repository(dir.path()).await;
     let mut ids = Vec::new();
-    let aside = SnapshotLabel { is_set_aside: true, ..LABEL };
-    for (label, name) in
-        [(SnapshotLabel { host: "db-0", ..LABEL }, "dump"), (aside, "dump"), (LABEL, "old")]
-    {
+    let aside = NewSnapshotMetadata { is_set_aside: true, ..METADATA };
+    for (label, name) in [
+        (NewSnapshotMetadata { host: "db-0", ..METADATA }, "dump"),
+        (aside, "dump"),
+        (METADATA, "old"),
+    ] {
         ids.push(repository.store_bytes(label, name, name.as_bytes()).await.unwrap());
     }
-    let stored = repository.store_stream(LABEL, "dump", &b"newest"[..], async { Ok(()) });
+    let stored = repository.store_stream(METADATA, "dump", &b"newest"[..], async { Ok(()) });
     let (newest, bytes) = stored.await.unwrap();
     assert!(!repository.forget("db-1", SnapshotRetention::default()).await.unwrap());
     assert!(
@@ -107,7 +109,7 @@ async fn check_and_restore_detect_corruption() {
     // The file name appears in restic's output, and must not be mistaken for the cause of the error.
     fs::write(source.join("timeout"), numbers).unwrap();
     let repository = init_repository(dir.path()).await;
-    let id = repository.store_dir(LABEL, &source, 0).await.unwrap();
+    let id = repository.store_dir(METADATA, &source, 0).await.unwrap();
     repository.check(1, 1).await.unwrap();
     let pack_dirs = fs::read_dir(dir.path().join("repository/data")).unwrap();
     let packs = pack_dirs.flat_map(|dir| fs::read_dir(dir.unwrap().path()).unwrap());

@@ -1,5 +1,5 @@
-//! Tracks how many records precede each file of a log. The shim records this number at each rotation, because no other
-//! process sees every file. A reader that fell behind uses it to count the records that it missed.
+//! Tracks how many records precede each file of a log. The shim stores this count at each rotation, because no other
+//! process sees every file. A reader that fell behind uses the counts to work out how many records it missed.
 //!
 //! Each line has the timestamp of a file's first record, a space, and the number of preceding records. The first line
 //! always describes the log's very first file.
@@ -32,28 +32,32 @@ impl LineNumbers {
         self.0.first().map(|(start_time, _)| *start_time)
     }
 
-    pub fn records_before(&self, file: u64) -> Option<u64> {
-        self.0.iter().find(|(start_time, _)| *start_time == file).map(|(_, number)| *number)
+    pub fn records_before(&self, file_start_time: u64) -> Option<u64> {
+        self.0
+            .iter()
+            .find(|(start_time, _)| *start_time == file_start_time)
+            .map(|(_, number)| *number)
     }
 }
 
 /// Counts the records that the shim writes, and maintains the `line-numbers` file.
 pub struct LineCounter {
     numbers: LineNumbers,
-    records: u64,
+    record_count: u64,
 }
 
 impl LineCounter {
     /// Opens the counter, resuming the count of an earlier shim if there was one.
     pub fn open(dir: &ContainerDir) -> io::Result<Self> {
-        let mut counter = Self { numbers: LineNumbers::load(dir), records: 0 };
-        if let Some(current) = LogFile::open(&dir.log(0))? {
+        let mut counter = Self { numbers: LineNumbers::load(dir), record_count: 0 };
+        if let Some(current) = LogFile::open(&dir.log_path(0))? {
             if counter.numbers.0.is_empty() {
                 counter.numbers.0.push((current.start_time, 0));
             }
-            counter.records =
+            counter.record_count =
                 counter.numbers.records_before(current.start_time).unwrap_or_default();
-            counter.records += BufReader::<File>::new(current.file).split(b'\n').count() as u64;
+            counter.record_count +=
+                BufReader::<File>::new(current.file).split(b'\n').count() as u64;
         }
         Ok(counter)
     }
@@ -62,7 +66,7 @@ impl LineCounter {
     pub fn begin_file(&mut self, dir: &ContainerDir, records: &[u8], max_files: u32) {
         let Some(start_time) = first_timestamp(records) else { return };
         let entries = &mut self.numbers.0;
-        entries.push((start_time, self.records));
+        entries.push((start_time, self.record_count));
         if entries.len() == 1 {
             return;
         }
@@ -74,7 +78,7 @@ impl LineCounter {
             .and_then(|()| fs::rename(&temporary, dir.join(FILE_NAME)));
     }
 
-    pub fn count_records(&mut self, records: &[u8]) {
-        self.records += records.iter().filter(|byte| **byte == b'\n').count() as u64;
+    pub fn add_records(&mut self, records: &[u8]) {
+        self.record_count += records.iter().filter(|byte| **byte == b'\n').count() as u64;
     }
 }

@@ -18,14 +18,14 @@ impl TestLog {
         std::fs::create_dir_all(dir).expect("create the log directory");
         let output =
             OutputCollector::open(&ContainerDir::new(dir), rotation).expect("open the log");
-        Self { pipes: output.writers().expect("open the pipes"), output }
+        Self { pipes: output.open_writers().expect("open the pipes"), output }
     }
 
-    pub fn stdout(&mut self, bytes: impl AsRef<[u8]>) {
+    pub fn write_stdout(&mut self, bytes: impl AsRef<[u8]>) {
         self.write(0, bytes.as_ref());
     }
 
-    pub fn stderr(&mut self, bytes: impl AsRef<[u8]>) {
+    pub fn write_stderr(&mut self, bytes: impl AsRef<[u8]>) {
         self.write(1, bytes.as_ref());
     }
 
@@ -33,7 +33,7 @@ impl TestLog {
         // 4096 bytes is the minimum capacity of a pipe, so the write cannot block.
         for chunk in bytes.chunks(4096) {
             self.pipes[pipe].write_all(chunk).expect("writing to the pipe");
-            self.output.pump(pipe).expect("reading from the pipe");
+            self.output.copy_chunk(pipe).expect("reading from the pipe");
         }
     }
 }

@@ -8,7 +8,7 @@ use super::*;
 use crate::spec::LogRotation;
 
 fn write_lines(log: &mut TestLog, numbers: Range<u64>) {
-    numbers.for_each(|number| log.stdout(format!("{number}\n")));
+    numbers.for_each(|number| log.write_stdout(format!("{number}\n")));
 }
 
 fn line_number(line: &LogLine) -> u64 {
@@ -29,8 +29,10 @@ impl CheckingReader {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return,
             opened => opened.unwrap(),
         };
-        let found =
-            self.position.map(|position| files.resume(position)).or_else(|| files.find(0).unwrap());
+        let found = self
+            .position
+            .map(|position| files.resume_position(position))
+            .or_else(|| files.seek_time(0).unwrap());
         let Some((position, missed)) = found else { return };
         self.position = Some(position);
         self.next_number += missed.unwrap();
@@ -81,14 +83,14 @@ fn find_locates_first_record_after_timestamp() {
     let since = crate::process::unix_nanos() + 1;
     write_lines(&mut log, 500..600);
     let files = LogSnapshot::open(dir.path(), None).unwrap();
-    let (position, missed) = files.find(since).unwrap().unwrap();
+    let (position, missed) = files.seek_time(since).unwrap().unwrap();
     assert_eq!((line_number(&files.read(position, 1).unwrap()[0].0), missed), (500, Some(0)));
-    assert_eq!(files.count(position).unwrap(), 100);
+    assert_eq!(files.count_records_after(position).unwrap(), 100);
 
     // It is unknown how many of the deleted lines were written after `since`.
     write_lines(&mut log, 600..1200);
     let files = LogSnapshot::open(dir.path(), None).unwrap();
-    assert_eq!(files.find(since).unwrap().unwrap().1, None);
+    assert_eq!(files.seek_time(since).unwrap().unwrap().1, None);
 }
 
 #[test]
@@ -96,11 +98,11 @@ fn missed_count_is_unknown_without_line_numbers() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = TestLog::open(dir.path(), LogRotation { max_bytes: 4096, max_files: 2 });
     write_lines(&mut log, 0..1);
-    let (position, _) = LogSnapshot::open(dir.path(), None).unwrap().find(0).unwrap().unwrap();
+    let (position, _) = LogSnapshot::open(dir.path(), None).unwrap().seek_time(0).unwrap().unwrap();
     write_lines(&mut log, 1..500);
     fs::remove_file(dir.path().join(line_numbers::FILE_NAME)).unwrap();
     let files = LogSnapshot::open(dir.path(), Some(position)).unwrap();
-    let (position, missed) = files.resume(position);
+    let (position, missed) = files.resume_position(position);
     assert_eq!(
         (missed, line_number(&files.read(position, 1 << 20).unwrap().pop().unwrap().0)),
         (None, 499)

@@ -21,48 +21,48 @@ const MAX_IO_PROCESSES: usize = 1024;
 pub struct CounterReader(Vec<u8>);
 
 impl CounterReader {
-    /// Returns `base` with the kernel's counters filled in, or `None` if the cgroup no longer exists.
+    /// Returns `initial` with the kernel's counters filled in, or `None` if the cgroup no longer exists.
     pub fn read(
         &mut self,
         cgroup: &Cgroup,
         pid: Option<u32>,
-        base: ContainerCounters,
+        initial: ContainerCounters,
     ) -> Option<ContainerCounters> {
-        let pids = cgroup.v1("pids").or_else(|| cgroup.v2());
-        let memory = self.memory(cgroup).unwrap_or_default();
-        let disks = self.disks(cgroup).unwrap_or_default();
-        let process_io_bytes = cgroup.v1("blkio").and_then(|dir| self.process_io_bytes(&dir));
+        let pids = cgroup.v1_dir("pids").or_else(|| cgroup.v2_dir());
+        let memory = self.read_memory(cgroup).unwrap_or_default();
+        let disks = self.read_disks(cgroup).unwrap_or_default();
+        let process_io_bytes = cgroup.v1_dir("blkio").and_then(|dir| self.process_io_bytes(&dir));
         let threads = pids.and_then(|dir| self.read_number(&dir, "pids.current")).unwrap_or(0);
-        let network = pid.and_then(|pid| self.network(pid));
+        let network = pid.and_then(|pid| self.read_network(pid));
         // CPU is read last: if the cgroup still exists now, any zeros above were not caused by its removal.
         Some(ContainerCounters {
-            cpu: self.cpu(cgroup)?,
+            cpu: self.read_cpu(cgroup)?,
             memory,
             disks,
             process_io_bytes,
             threads,
             network,
-            ..base
+            ..initial
         })
     }
 
-    fn cpu(&mut self, cgroup: &Cgroup) -> Option<CpuCounters> {
-        let Some(cpuacct) = cgroup.v1("cpuacct") else {
+    fn read_cpu(&mut self, cgroup: &Cgroup) -> Option<CpuCounters> {
+        let Some(cpuacct) = cgroup.v1_dir("cpuacct") else {
             let times = ["usage_usec", "user_usec", "system_usec", "throttled_usec"];
-            let text = self.read_text(&cgroup.v2()?, "cpu.stat")?;
+            let text = self.read_text(&cgroup.v2_dir()?, "cpu.stat")?;
             let [total, user, system, throttled] =
                 parse_values(text, times).map(|micros| micros.saturating_mul(1000));
             let [periods, throttled_periods] = parse_values(text, ["nr_periods", "nr_throttled"]);
             return Some(CpuCounters {
-                total,
-                user,
-                system,
+                total_nanos: total,
+                user_nanos: user,
+                system_nanos: system,
                 periods,
                 throttled_periods,
-                throttled,
+                throttled_nanos: throttled,
             });
         };
-        let cpu_stat = cgroup.v1("cpu").and_then(|dir| self.read_text(&dir, "cpu.stat"));
+        let cpu_stat = cgroup.v1_dir("cpu").and_then(|dir| self.read_text(&dir, "cpu.stat"));
         let [periods, throttled_periods, throttled] = parse_values(
             cpu_stat.unwrap_or_default(),
             ["nr_periods", "nr_throttled", "throttled_time"],
@@ -70,11 +70,18 @@ impl CounterReader {
         let ticks = parse_values(self.read_text(&cpuacct, "cpuacct.stat")?, ["user", "system"]);
         let [user, system] = ticks.map(|ticks| ticks.saturating_mul(TICK_NANOS));
         let total = self.read_number(&cpuacct, "cpuacct.usage")?;
-        Some(CpuCounters { total, user, system, periods, throttled_periods, throttled })
+        Some(CpuCounters {
+            total_nanos: total,
+            user_nanos: user,
+            system_nanos: system,
+            periods,
+            throttled_periods,
+            throttled_nanos: throttled,
+        })
     }
 
-    fn memory(&mut self, cgroup: &Cgroup) -> Option<MemoryCounters> {
-        let (usage, [rss, cache, inactive, swap], events) = match cgroup.v1("memory") {
+    fn read_memory(&mut self, cgroup: &Cgroup) -> Option<MemoryCounters> {
+        let (usage, [rss, cache, inactive, swap], events) = match cgroup.v1_dir("memory") {
             Some(dir) => {
                 let keys = ["total_rss", "total_cache", "total_inactive_file", "total_swap"];
                 let stat = parse_values(self.read_text(&dir, "memory.stat")?, keys);
@@ -82,7 +89,7 @@ impl CounterReader {
                 (usage, stat, self.read_text(&dir, "memory.oom_control"))
             }
             None => {
-                let dir = cgroup.v2()?;
+                let dir = cgroup.v2_dir()?;
                 let [rss, cache, inactive] = parse_values(
                     self.read_text(&dir, "memory.stat")?,
                     ["anon", "file", "inactive_file"],
@@ -97,11 +104,11 @@ impl CounterReader {
         Some(MemoryCounters { usage, working_set, rss, cache, swap, oom_kills })
     }
 
-    fn disks(&mut self, cgroup: &Cgroup) -> Option<Vec<DiskCounters>> {
+    fn read_disks(&mut self, cgroup: &Cgroup) -> Option<Vec<DiskCounters>> {
         let mut disks = Vec::new();
-        let Some(dir) = cgroup.v1("blkio") else {
+        let Some(dir) = cgroup.v1_dir("blkio") else {
             // Parse by words, because some kernels omit the newline after a device without statistics.
-            for word in self.read_text(&cgroup.v2()?, "io.stat")?.split_ascii_whitespace() {
+            for word in self.read_text(&cgroup.v2_dir()?, "io.stat")?.split_ascii_whitespace() {
                 disks.extend(
                     parse_device(word)
                         .map(|device| DiskCounters { device, ..DiskCounters::default() }),
@@ -150,8 +157,9 @@ impl CounterReader {
         per_process.reduce(|sum, next| [0, 1].map(|index| sum[index].saturating_add(next[index])))
     }
 
-    /// Reads `eth0` in the container's network namespace, so the location of the veth peer does not matter.
-    fn network(&mut self, pid: u32) -> Option<NetDeviceCounters> {
+    /// Reads the counters of `eth0` in the container's network namespace. Reading the container's end of the veth pair
+    /// works regardless of which namespace holds the other end.
+    fn read_network(&mut self, pid: u32) -> Option<NetDeviceCounters> {
         let text = self.read_text(Path::new("/proc"), &format!("{pid}/net/dev"))?;
         let row = text.lines().find(|row| row.trim_start().starts_with("eth0:"))?;
         NetDeviceCounters::parse_table(row).next().map(|(_, device)| device)

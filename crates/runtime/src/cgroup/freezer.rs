@@ -38,16 +38,17 @@ impl FreezerDir {
 }
 
 impl Cgroup {
-    fn freezer(&self) -> io::Result<FreezerDir> {
-        let v1 = self.v1("freezer").map(FreezerDir::V1);
-        v1.or_else(|| self.v2().map(FreezerDir::V2)).ok_or_else(|| missing_controller("freezer"))
+    fn freezer_dir(&self) -> io::Result<FreezerDir> {
+        let v1 = self.v1_dir("freezer").map(FreezerDir::V1);
+        v1.or_else(|| self.v2_dir().map(FreezerDir::V2))
+            .ok_or_else(|| missing_controller("freezer"))
     }
 
     /// Freezes all processes, including the processes of nested cgroups, and returns once they are frozen. A process
     /// that waits for disk I/O freezes only after the I/O completes. After an error some processes may be frozen, so
     /// the caller must thaw the cgroup.
     pub fn freeze(&self, deadline: Instant) -> io::Result<()> {
-        let freezer = self.freezer()?;
+        let freezer = self.freezer_dir()?;
         loop {
             // Repeat the write in each iteration, because cgroup v1 may miss a process that was just forked.
             freezer.set_frozen(true)?;
@@ -64,12 +65,12 @@ impl Cgroup {
 
     /// Undoes [`Self::freeze`]. Nested cgroups that the container froze itself stay frozen.
     pub fn thaw(&self) -> io::Result<()> {
-        self.freezer()?.set_frozen(false)
+        self.freezer_dir()?.set_frozen(false)
     }
 
     /// Thaws this v1 cgroup and all nested ones, regardless of who froze them, so that killed processes can exit.
     pub fn thaw_after_kill(&self) {
-        let mut dirs: Vec<PathBuf> = self.v1("freezer").into_iter().collect();
+        let mut dirs: Vec<PathBuf> = self.v1_dir("freezer").into_iter().collect();
         while let Some(dir) = dirs.pop() {
             dirs.extend(subdirs(&dir));
             // The cgroup may have been removed in the meantime.

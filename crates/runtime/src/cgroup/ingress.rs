@@ -1,5 +1,5 @@
-//! The `ingress` cgroup, a sibling of the containers' cgroups. The runtime does not manage it; the caller runs its own
-//! process there.
+//! The `ingress` cgroup, a sibling of the containers' cgroups. It holds a process that is not a container, so the
+//! runtime does not manage it: the user of this crate starts and stops that process.
 
 use std::fs;
 use std::io;
@@ -12,7 +12,8 @@ use nix::unistd::Pid;
 use super::{Cgroup, CgroupHierarchies, missing_controller, write_file};
 use crate::spec::ContainerLimits;
 
-/// The name is a valid container ID, so that earlier releases, which do not know the process, kill it as a leftover.
+/// Name of the cgroup. It is deliberately a valid container ID: after a downgrade, an earlier release takes the cgroup
+/// for a leftover container and kills its process.
 pub(crate) const CGROUP_NAME: &str = "ingress";
 /// The cgroup v1 controllers that limit or measure usage. In the others, the process stays in its parent's cgroup.
 const CONTROLLERS: [&str; 4] = ["memory", "pids", "cpu", "cpuacct"];
@@ -33,9 +34,9 @@ impl IngressCgroup {
     pub fn enter(&self, memory_bytes: u64, pids: u64) -> io::Result<PathBuf> {
         let cgroup = &self.0;
         let dirs: Vec<_> = if cgroup.hierarchies.is_unified() {
-            cgroup.v2().into_iter().collect()
+            cgroup.v2_dir().into_iter().collect()
         } else {
-            CONTROLLERS.iter().filter_map(|name| cgroup.v1(name)).collect()
+            CONTROLLERS.iter().filter_map(|name| cgroup.v1_dir(name)).collect()
         };
         dirs.iter().try_for_each(fs::create_dir_all)?;
         if cgroup.hierarchies.is_unified() {
@@ -50,7 +51,10 @@ impl IngressCgroup {
         let limits_result = memory.and(pids).and(cgroup.disable_swap_v2());
         dirs.iter().try_for_each(|dir| write_file(&dir.join("cgroup.procs"), "0"))?;
         limits_result?;
-        cgroup.v1("memory").or_else(|| cgroup.v2()).ok_or_else(|| missing_controller("memory"))
+        cgroup
+            .v1_dir("memory")
+            .or_else(|| cgroup.v2_dir())
+            .ok_or_else(|| missing_controller("memory"))
     }
 
     /// Enables the memory and pids controllers in all ancestors, which is needed if no container has run on this host
@@ -58,7 +62,7 @@ impl IngressCgroup {
     fn delegate_controllers(&self) {
         let ancestors: Vec<&Path> = self.0.path.ancestors().skip(1).collect();
         for dir in
-            ancestors.into_iter().rev().filter_map(|path| self.0.hierarchies.cgroup(path).v2())
+            ancestors.into_iter().rev().filter_map(|path| self.0.hierarchies.cgroup(path).v2_dir())
         {
             // In a cgroup that has processes, the kernel would reject `memory` but accept `pids`. That makes the cgroup
             // the root of a threaded subtree, where no container can start. Only the host's root cgroup, which has no
@@ -75,7 +79,7 @@ impl IngressCgroup {
     }
 
     /// Kills all processes in the cgroup and removes it. Succeeds if the cgroup does not exist.
-    pub fn clear(&self) -> io::Result<()> {
+    pub fn kill_and_remove(&self) -> io::Result<()> {
         // Processes of other PID namespaces are listed as 0.
         let pids = self.0.processes().into_iter().filter_map(|pid| i32::try_from(pid).ok());
         for pid in pids.filter(|pid| *pid > 0) {

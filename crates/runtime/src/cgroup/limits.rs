@@ -14,7 +14,7 @@ impl Cgroup {
     pub fn set_limits(&self, limits: &ContainerLimits) -> io::Result<()> {
         if let Some(nanos) = limits.cpu_nanos {
             let quota = cpu_quota_us(nanos);
-            match (self.v1("cpu"), self.v2()) {
+            match (self.v1_dir("cpu"), self.v2_dir()) {
                 (Some(dir), _) => write_file(&dir.join("cpu.cfs_quota_us"), &quota.to_string())?,
                 (None, Some(dir)) => {
                     write_file(&dir.join("cpu.max"), &format!("{quota} {CPU_PERIOD_US}"))?
@@ -23,15 +23,17 @@ impl Cgroup {
             }
         }
         if let Some(bytes) = limits.memory_bytes {
-            match (self.v1("memory"), self.v2()) {
+            match (self.v1_dir("memory"), self.v2_dir()) {
                 (Some(dir), _) => self.set_memory_v1(&dir, bytes)?,
                 (None, Some(dir)) => write_file(&dir.join("memory.max"), &bytes.to_string())?,
                 (None, None) => return Err(missing_controller("memory")),
             }
         }
         if let Some(pids) = limits.pids {
-            let dir =
-                self.v1("pids").or_else(|| self.v2()).ok_or_else(|| missing_controller("pids"))?;
+            let dir = self
+                .v1_dir("pids")
+                .or_else(|| self.v2_dir())
+                .ok_or_else(|| missing_controller("pids"))?;
             write_file(&dir.join("pids.max"), &pids.to_string())?;
         }
         Ok(())
@@ -41,23 +43,24 @@ impl Cgroup {
     /// the writes depends on whether the limit grows or shrinks.
     fn set_memory_v1(&self, dir: &Path, bytes: u64) -> io::Result<()> {
         let text = bytes.to_string();
-        let (limit, with_swap) =
+        let (limit, memsw_limit) =
             (dir.join("memory.limit_in_bytes"), dir.join("memory.memsw.limit_in_bytes"));
-        if !with_swap.exists() {
+        if !memsw_limit.exists() {
             return write_file(&limit, &text);
         }
-        let grows = read_number(&with_swap).is_some_and(|current| bytes > current);
-        let (first, second) = if grows { (&with_swap, &limit) } else { (&limit, &with_swap) };
+        let grows = read_number(&memsw_limit).is_some_and(|current| bytes > current);
+        let (first, second) = if grows { (&memsw_limit, &limit) } else { (&limit, &memsw_limit) };
         write_file(first, &text)?;
         write_file(second, &text)
     }
 
-    /// Sets the separate swap limit of cgroup v2 to 0. Neither backend sets this limit when swap should be disabled.
+    /// Disables swap on cgroup v2, which has a separate swap limit. This is done here because neither OCI backend
+    /// (libcontainer or runc) writes a swap limit of 0.
     pub fn disable_swap_v2(&self) -> io::Result<()> {
         if !self.hierarchies.is_unified() {
             return Ok(());
         }
-        match self.v2().map(|dir| dir.join("memory.swap.max")) {
+        match self.v2_dir().map(|dir| dir.join("memory.swap.max")) {
             Some(file) if file.exists() => write_file(&file, "0"),
             _ => Ok(()),
         }

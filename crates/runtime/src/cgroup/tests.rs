@@ -10,8 +10,11 @@ fn parse_distinguishes_hybrid_from_unified() {
     let hybrid = CgroupHierarchies::parse(HYBRID);
     assert!(!hybrid.is_unified());
     let cgroup = hybrid.cgroup("/cluster/a");
-    assert_eq!(cgroup.v1("cpuacct"), Some(PathBuf::from("/sys/fs/cgroup/cpu,cpuacct/cluster/a")));
-    assert_eq!(cgroup.v1("pids"), None);
+    assert_eq!(
+        cgroup.v1_dir("cpuacct"),
+        Some(PathBuf::from("/sys/fs/cgroup/cpu,cpuacct/cluster/a"))
+    );
+    assert_eq!(cgroup.v1_dir("pids"), None);
     assert_eq!(cgroup.dirs().len(), 3);
     let unified = "1 2 0:3 / /sys/fs/cgroup rw - cgroup2 none rw\n";
     assert!(CgroupHierarchies::parse(unified).is_unified());

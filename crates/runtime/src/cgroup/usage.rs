@@ -24,22 +24,24 @@ impl Cgroup {
     /// Returns the number of processes in the cgroup that the OOM killer has killed.
     pub fn oom_kills(&self) -> u64 {
         let v1 = self
-            .v1("memory")
+            .v1_dir("memory")
             .and_then(|dir| read_keyed_value(&dir.join("memory.oom_control"), "oom_kill"));
-        let v2 =
-            || self.v2().and_then(|dir| read_keyed_value(&dir.join("memory.events"), "oom_kill"));
+        let v2 = || {
+            self.v2_dir().and_then(|dir| read_keyed_value(&dir.join("memory.events"), "oom_kill"))
+        };
         v1.or_else(v2).unwrap_or(0)
     }
 
     /// Returns the current usage. Fields whose controller is missing are 0.
     pub fn usage(&self) -> CgroupUsage {
-        let v2 = self.v2();
+        let v2 = self.v2_dir();
         let v2_file = |name: &str| v2.as_ref().map(|dir| dir.join(name));
         let read = |v1: Option<PathBuf>, v2: Option<PathBuf>| {
             v1.and_then(|path| read_number(&path))
                 .or_else(|| v2.and_then(|path| read_number(&path)))
         };
-        let v1_file = |controller: &str, name: &str| self.v1(controller).map(|dir| dir.join(name));
+        let v1_file =
+            |controller: &str, name: &str| self.v1_dir(controller).map(|dir| dir.join(name));
         let cpu_v2 = || {
             v2_file("cpu.stat")
                 .and_then(|path| read_keyed_value(&path, "usage_usec"))
@@ -49,7 +51,7 @@ impl Cgroup {
             v1_file("cpuacct", "cpuacct.usage").and_then(|path| read_number(&path)).or_else(cpu_v2);
         let limit = read(v1_file("memory", "memory.limit_in_bytes"), v2_file("memory.max"));
         let pids = read(v1_file("pids", "pids.current"), v2_file("pids.current")).unwrap_or(0);
-        let threads = self.v1("pids").and_then(|dir| count_live_threads(&dir, "tasks"));
+        let threads = self.v1_dir("pids").and_then(|dir| count_live_threads(&dir, "tasks"));
         let threads = threads.or_else(|| {
             v2.as_ref().and_then(|dir| self::count_live_threads(dir, "cgroup.threads"))
         });
@@ -68,8 +70,9 @@ impl Cgroup {
     }
 }
 
-/// Counts the threads that are listed in `file_name`. Unlike `pids.current`, the list excludes zombies. Returns `None`
-/// if the container has nested cgroups, because `pids.current` includes their threads too.
+/// Counts the threads that are listed in `file_name`. Unlike `pids.current`, the list excludes zombies, so the
+/// difference is the number of zombies. Returns `None` if the container has nested cgroups, whose threads count only in
+/// `pids.current` and would be mistaken for zombies.
 fn count_live_threads(dir: &Path, file_name: &str) -> Option<u64> {
     if !subdirs(dir).is_empty() {
         return None;

@@ -27,7 +27,7 @@ pub trait TestBench: Send + Sync {
     fn image(&self) -> ImageRoot;
 
     /// Drops the runtime instance as if its process had received `kill -9`: no container or shim is stopped.
-    fn abandon(&self);
+    fn simulate_crash(&self);
 
     /// Opens a new runtime instance on the same state, without calling `recover`.
     fn reopen(&self) -> Arc<dyn Runtime>;
@@ -47,11 +47,11 @@ pub trait TestBench: Send + Sync {
 
 /// Returns a spec that runs a shell script.
 pub(super) fn shell_spec(bench: &dyn TestBench, id: &str, script: &str) -> ContainerSpec {
-    command(bench, id, &["sh", "-c", script])
+    command_spec(bench, id, &["sh", "-c", script])
 }
 
 /// Returns a spec that runs the given program and arguments.
-pub(super) fn command(bench: &dyn TestBench, id: &str, command: &[&str]) -> ContainerSpec {
+pub(super) fn command_spec(bench: &dyn TestBench, id: &str, command: &[&str]) -> ContainerSpec {
     let mut spec = ContainerSpec::new(self::container_id(id), bench.image());
     spec.args = Some(command.iter().map(|arg| (*arg).to_owned()).collect());
     spec
@@ -62,7 +62,7 @@ pub(super) fn running_spec(bench: &dyn TestBench, id: &str) -> ContainerSpec {
     if bench.runtime().capabilities().real_processes {
         shell_spec(bench, id, "trap 'exit 0' TERM; echo up; while :; do sleep 0.05; done")
     } else {
-        command(bench, id, &["run"])
+        command_spec(bench, id, &["run"])
     }
 }
 
@@ -71,7 +71,7 @@ pub(super) fn exiting_spec(bench: &dyn TestBench, id: &str, code: u8) -> Contain
     if bench.runtime().capabilities().real_processes {
         shell_spec(bench, id, &format!("exit {code}"))
     } else {
-        command(bench, id, &["exit", &code.to_string()])
+        command_spec(bench, id, &["exit", &code.to_string()])
     }
 }
 
@@ -80,7 +80,7 @@ pub(super) fn ignore_stop_spec(bench: &dyn TestBench, id: &str) -> ContainerSpec
     if bench.runtime().capabilities().real_processes {
         shell_spec(bench, id, "trap '' TERM; echo up; while :; do sleep 0.05; done")
     } else {
-        command(bench, id, &["ignore-stop"])
+        command_spec(bench, id, &["ignore-stop"])
     }
 }
 
@@ -101,7 +101,7 @@ pub struct EmbeddedBench {
 impl EmbeddedBench {
     /// Creates a bench and opens its runtime. `shim` is usually `env!("CARGO_BIN_EXE_cluster-shim")`.
     pub fn open(shim: &str, backend: OciBackend) -> Arc<dyn TestBench> {
-        let bench = Self::prepare(shim, backend);
+        let bench = Self::new_unopened(shim, backend);
         bench.reopen();
         Arc::new(bench)
     }
@@ -112,7 +112,7 @@ impl EmbeddedBench {
     }
 
     /// Creates a bench without opening its runtime.
-    pub fn prepare(shim: &str, backend: OciBackend) -> Self {
+    pub fn new_unopened(shim: &str, backend: OciBackend) -> Self {
         let temp_dir =
             tempfile::Builder::new().prefix("rt").tempdir().expect("a temporary directory");
         // Use the mode of a worker's directory: container users must not need permission to traverse it.
@@ -124,7 +124,7 @@ impl EmbeddedBench {
         // test is creating a container below it.
         let parent = format!("/cluster-runtime-test-{}-{number}", std::process::id());
         let mut config = EmbeddedConfig::with_base_dir(&temp_dir.path().join("state"), parent);
-        config.shim = Some(shim.into());
+        config.shim_path = Some(shim.into());
         config.backend = backend;
         config.allow_privileged = true;
         config.cdi_dirs = vec![temp_dir.path().join("scratch/cdi")];
@@ -151,12 +151,12 @@ impl TestBench for EmbeddedBench {
         }
     }
 
-    fn abandon(&self) {
+    fn simulate_crash(&self) {
         self.lock_runtime().take();
     }
 
     fn reopen(&self) -> Arc<dyn Runtime> {
-        self.abandon();
+        self.simulate_crash();
         let runtime: Arc<dyn Runtime> =
             Arc::new(EmbeddedRuntime::open(self.config.clone()).expect("open the runtime"));
         self.lock_runtime().replace(runtime.clone());
@@ -180,7 +180,7 @@ impl TestBench for EmbeddedBench {
         for container in runtime.recover().await.expect("recover") {
             runtime.remove(&container.id, true).await.expect("remove");
         }
-        self.abandon();
+        self.simulate_crash();
         let parent = self.config.cgroup_parent.clone();
         let hierarchies = crate::cgroup::CgroupHierarchies::detect().expect("cgroups");
         hierarchies.cgroup(&parent).remove(super::WAIT_TIMEOUT).expect("remove the test's cgroup");
@@ -238,7 +238,7 @@ impl TestBench for SimulatedBench {
         }
     }
 
-    fn abandon(&self) {}
+    fn simulate_crash(&self) {}
 
     fn reopen(&self) -> Arc<dyn Runtime> {
         self.runtime()

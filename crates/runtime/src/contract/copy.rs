@@ -14,8 +14,8 @@ case_list! {
     |caps| caps.exec && caps.real_processes => [files_are_copied_in_and_out, copy_cannot_escape_the_container],
 }
 
-fn copy(operation: CopyFiles) -> ExecSpec {
-    ExecSpec { stdin: true, copy: Some(operation), ..ExecSpec::default() }
+fn copy_exec_spec(operation: CopyFiles) -> ExecSpec {
+    ExecSpec { attach_stdin: true, copy_files: Some(operation), ..ExecSpec::default() }
 }
 
 /// Runs a copy operation with the given stdin, and returns its exit code, stdout and stderr.
@@ -25,7 +25,7 @@ async fn run_copy(
     operation: CopyFiles,
     input: &[u8],
 ) -> (Option<u8>, Vec<u8>, String) {
-    let mut session = bench.runtime().exec(id, copy(operation)).await.expect("exec");
+    let mut session = bench.runtime().exec(id, copy_exec_spec(operation)).await.expect("exec");
     let mut stdin = session.stdin.take().expect("stdin was requested");
     let (mut out, mut err) = (Vec::new(), String::new());
     let streams = async {
@@ -47,7 +47,7 @@ async fn run_copy(
     (exit.code, out, err)
 }
 
-fn pack(path: &str, name: &str) -> CopyFiles {
+fn pack_operation(path: &str, name: &str) -> CopyFiles {
     CopyFiles::Pack { path: path.into(), name: name.into(), follow: false }
 }
 
@@ -57,7 +57,7 @@ async fn files_are_copied_in_and_out(bench: Arc<dyn TestBench>) {
     let id = start_container(&*bench, spec).await;
     let setup = "mkdir -p /tmp/a/b; seq 50000 >/tmp/a/b/numbers; ln -s /etc /tmp/a/link; chmod 750 /tmp/a/b";
     run_exec(&*bench, &id, shell_exec(setup)).await;
-    let (code, archive, err) = run_copy(&*bench, &id, pack("/tmp/a", "new"), &[]).await;
+    let (code, archive, err) = run_copy(&*bench, &id, pack_operation("/tmp/a", "new"), &[]).await;
     assert_eq!((code, err.as_str()), (Some(0), ""));
     for (owners, owner) in [(false, "0:0"), (true, "33:34")] {
         let unpack = CopyFiles::Unpack { folder: "/root".into(), owners };
@@ -80,7 +80,7 @@ async fn files_are_copied_in_and_out(bench: Arc<dyn TestBench>) {
     let probe = CopyFiles::Look { path: "/tmp/soon".into() };
     let (_, stdout, link_target) = run_copy(&*bench, &id, probe, &[]).await;
     assert_eq!((stdout.as_slice(), link_target.as_str()), (&b"nothing"[..], "/tmp/a/later"));
-    let (code, _, err) = run_copy(&*bench, &id, pack("/none", "x"), &[]).await;
+    let (code, _, err) = run_copy(&*bench, &id, pack_operation("/none", "x"), &[]).await;
     assert_eq!(code, Some(1));
     assert!(err.contains("/none: No such file"), "{err}");
 }
@@ -97,7 +97,7 @@ async fn copy_cannot_escape_the_container(bench: Arc<dyn TestBench>) {
         format!("/tmp/root/../../../..{}", host_file.display()),
         format!("/proc/1/root{}", host_file.display()),
     ] {
-        let (code, _, err) = run_copy(&*bench, &id, pack(&path, "x"), &[]).await;
+        let (code, _, err) = run_copy(&*bench, &id, pack_operation(&path, "x"), &[]).await;
         assert_eq!(code, Some(1), "{path}: {err}");
     }
     let follow = CopyFiles::Pack { path: "/tmp/file".into(), name: "x".into(), follow: true };

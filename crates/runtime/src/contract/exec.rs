@@ -72,7 +72,7 @@ async fn exec_returns_output_and_exit_code(bench: Arc<dyn TestBench>) {
 
 async fn exec_reads_stdin(bench: Arc<dyn TestBench>) {
     let id = start_container(&*bench, running_spec(&*bench, "stdin")).await;
-    let spec = ExecSpec { stdin: true, ..ExecSpec::new(["cat"]) };
+    let spec = ExecSpec { attach_stdin: true, ..ExecSpec::new(["cat"]) };
     let mut session = bench.runtime().exec(&id, spec).await.expect("exec");
     let mut stdin = session.stdin.take().expect("stdin was requested");
     let sent = vec![b'z'; 200_000];
@@ -233,8 +233,9 @@ async fn exec_descendants_are_killed_if_requested(bench: Arc<dyn TestBench>) {
     }
 }
 
-/// Regression test for runc's CVE-2016-9962. A container with `SYS_PTRACE` sees a process as soon as it joins the PID
-/// namespace, and can reach the host's files through it if its root directory is still the host's.
+/// Regression test for runc's CVE-2016-9962. A container with `SYS_PTRACE` can inspect an exec process as soon as that
+/// process joins the PID namespace. If the process still has the host's root directory then, `/proc/PID/root` exposes
+/// the host's files.
 async fn exec_does_not_expose_host_files(bench: Arc<dyn TestBench>) {
     let host_dir = bench.scratch_dir();
     let scan = format!(

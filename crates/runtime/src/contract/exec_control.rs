@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
-use crate::contract::bench::{command, running_spec, shell_spec};
+use crate::contract::bench::{command_spec, running_spec, shell_spec};
 use crate::contract::exec::{run_exec, shell_exec, start_container};
 use crate::contract::{TestBench, case_list, within};
 use crate::exec::{ExecExit, ExecSession, ExecSpec, TerminalSize};
@@ -49,7 +49,7 @@ async fn exec_receives_signals(bench: Arc<dyn TestBench>) {
 
 /// The container's init process is `sleep`, which does not reap orphans.
 async fn exec_with_reaper_leaves_no_zombies(bench: Arc<dyn TestBench>) {
-    let id = start_container(&*bench, command(&*bench, "zombies", &["sleep", "600"])).await;
+    let id = start_container(&*bench, command_spec(&*bench, "zombies", &["sleep", "600"])).await;
     let reaping_exec = |text: &str| ExecSpec {
         kill_descendants: true,
         reap_descendants: true,
@@ -77,8 +77,8 @@ async fn exec_with_reaper_leaves_no_zombies(bench: Arc<dyn TestBench>) {
 fn terminal_exec(user: &str, text: &str) -> ExecSpec {
     let terminal = Some(TerminalSize { rows: 33, columns: 111 });
     ExecSpec {
-        stdin: true,
-        terminal,
+        attach_stdin: true,
+        terminal_size: terminal,
         kill_descendants: true,
         reap_descendants: true,
         user: Some(user.into()),
@@ -122,26 +122,27 @@ async fn ctrl_c_in_terminal_sends_sigint(bench: Arc<dyn TestBench>) {
     assert_eq!(within("exit", exit).await.expect("exit").code, Some(4));
 }
 
-fn wait_for_attach(spec: ContainerSpec) -> ContainerSpec {
+fn with_attach_required(spec: ContainerSpec) -> ContainerSpec {
     let options = RuntimeOptions { attended: true, ..spec.options.clone() };
     ContainerSpec { options, ..spec }
 }
 
 /// Returns an exec without arguments, which runs the command of a container that waits for a user to attach.
-fn attach_exec() -> ExecSpec {
+fn attach_exec_spec() -> ExecSpec {
     ExecSpec { kill_descendants: true, reap_descendants: true, ..ExecSpec::default() }
 }
 
 async fn command_waits_until_user_attaches(bench: Arc<dyn TestBench>) {
     let id = start_container(
         &*bench,
-        wait_for_attach(shell_spec(&*bench, "attended", "echo $$ $0; exit 6")),
+        with_attach_required(shell_spec(&*bench, "attended", "echo $$ $0; exit 6")),
     )
     .await;
-    // Other execs may run before the attach, but cannot access the shim binary, which waits as PID 1.
+    // Until a user attaches, a fork of the shim waits as PID 1. Other execs may already run, but must not be able to
+    // reach the shim binary through `/proc/1/exe`.
     let probe = shell_exec("readlink /proc/1/exe || echo here");
     assert_eq!(run_exec(&*bench, &id, probe).await.1, "here\n");
-    let (exit, out, _) = run_exec(&*bench, &id, attach_exec()).await;
+    let (exit, out, _) = run_exec(&*bench, &id, attach_exec_spec()).await;
     assert_eq!(exit.code, Some(6));
     assert!(out.ends_with(" sh\n") && !out.starts_with("1 "), "{out}");
     let exit = within("exit", bench.runtime().wait(&id)).await.expect("exit");
@@ -150,19 +151,21 @@ async fn command_waits_until_user_attaches(bench: Arc<dyn TestBench>) {
     // The command receives the container's signals, and is killed when its user disconnects.
     let trap_script = "trap 'exit 4' TERM; echo up; while :; do sleep 0.05; done";
     let id =
-        start_container(&*bench, wait_for_attach(shell_spec(&*bench, "asked", trap_script))).await;
-    let mut session = bench.runtime().exec(&id, attach_exec()).await.expect("exec");
+        start_container(&*bench, with_attach_required(shell_spec(&*bench, "asked", trap_script)))
+            .await;
+    let mut session = bench.runtime().exec(&id, attach_exec_spec()).await.expect("exec");
     read_until(&mut session.stdout, "up").await;
     let second =
-        bench.runtime().exec(&id, attach_exec()).await.err().expect("a second attach fails");
+        bench.runtime().exec(&id, attach_exec_spec()).await.err().expect("a second attach fails");
     assert!(second.to_string().contains("runs already"), "{second}");
     bench.runtime().signal(&id, Signal::TERM).await.expect("signal");
     assert_eq!(within("exit", session.exit).await.expect("exit").code, Some(4));
     assert_eq!(bench.runtime().wait(&id).await.expect("exit").code, Some(4));
 
     let id =
-        start_container(&*bench, wait_for_attach(shell_spec(&*bench, "left", trap_script))).await;
-    let mut session = bench.runtime().exec(&id, attach_exec()).await.expect("exec");
+        start_container(&*bench, with_attach_required(shell_spec(&*bench, "left", trap_script)))
+            .await;
+    let mut session = bench.runtime().exec(&id, attach_exec_spec()).await.expect("exec");
     read_until(&mut session.stdout, "up").await;
     drop(session);
     let exit = within("exit", bench.runtime().wait(&id)).await.expect("exit");
@@ -170,10 +173,11 @@ async fn command_waits_until_user_attaches(bench: Arc<dyn TestBench>) {
 
     // An ordinary container has no waiting command to attach to.
     let id = start_container(&*bench, running_spec(&*bench, "usual")).await;
-    let refused = bench.runtime().exec(&id, attach_exec()).await.err().expect("the attach fails");
+    let refused =
+        bench.runtime().exec(&id, attach_exec_spec()).await.err().expect("the attach fails");
     assert!(refused.to_string().contains("there is no command"), "{refused}");
     // The container can be stopped even if no user ever attaches.
-    let id = start_container(&*bench, wait_for_attach(running_spec(&*bench, "alone"))).await;
+    let id = start_container(&*bench, with_attach_required(running_spec(&*bench, "alone"))).await;
     bench.runtime().signal(&id, Signal::TERM).await.expect("signal");
     assert_eq!(within("exit", bench.runtime().wait(&id)).await.expect("exit").code, Some(143));
 }
@@ -186,11 +190,11 @@ async fn toolbox_shares_namespaces_of_its_target(bench: Arc<dyn TestBench>) {
                  for kind in net ipc; do \
                  (readlink /proc/1/ns/$kind; readlink /proc/self/ns/$kind) | uniq | wc -l; done; \
                  cat /proc/1/comm";
-    let mut spec = wait_for_attach(shell_spec(&*bench, "beside", probe));
+    let mut spec = with_attach_required(shell_spec(&*bench, "beside", probe));
     spec.options.beside = observed.pid;
     spec.options.cap_add = vec!["SYS_PTRACE".into()];
     let toolbox = start_container(&*bench, spec).await;
-    let (exit, out, err) = run_exec(&*bench, &toolbox, attach_exec()).await;
+    let (exit, out, err) = run_exec(&*bench, &toolbox, attach_exec_spec()).await;
     assert_eq!((exit.code, out.as_str(), err.as_str()), (Some(0), "1\n1\nsh\n", ""));
     within("exit", bench.runtime().wait(&toolbox)).await.expect("exit");
     // The target container keeps running, and has the file that the toolbox wrote.

@@ -5,8 +5,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::contract::bench::{command, shell_spec};
-use crate::contract::elf::{self, AF_ALG, BRK, BRK_32, EFFECTIVE_USER, RAW_SOCKET};
+use crate::contract::bench::{command_spec, shell_spec};
+use crate::contract::elf::{self, AF_ALG, CALL_BRK, CALL_BRK_32, EXIT_WITH_EUID, OPEN_RAW_SOCKET};
 use crate::contract::process::run_container;
 use crate::contract::{TestBench, case_list, within};
 use crate::spec::{ContainerSpec, Mount};
@@ -43,7 +43,7 @@ async fn run_program(
     user: &str,
     write: impl FnOnce(&Path),
 ) -> Option<u8> {
-    let spec = ContainerSpec { user: Some(user.into()), ..command(bench, id, &["/program"]) };
+    let spec = ContainerSpec { user: Some(user.into()), ..command_spec(bench, id, &["/program"]) };
     let spec = with_layer(bench, spec, |layer| write(&layer.join("program")));
     let (exit, output) = run_container(bench, &spec).await;
     assert_eq!(exit.signal, None, "{id}: {output}");
@@ -54,7 +54,7 @@ async fn both_64_and_32_bit_binaries_run(bench: Arc<dyn TestBench>) {
     if !cfg!(target_arch = "x86_64") {
         return;
     }
-    for (id, bits, instructions) in [("wide", 64, BRK), ("narrow", 32, BRK_32)] {
+    for (id, bits, instructions) in [("wide", 64, CALL_BRK), ("narrow", 32, CALL_BRK_32)] {
         let exit_code =
             run_program(&*bench, id, "0", |path| elf::write(path, bits, instructions, 0o755));
         assert_eq!(exit_code.await, Some(0), "{id}");
@@ -75,14 +75,14 @@ async fn setuid_and_file_capabilities_take_effect(bench: Arc<dyn TestBench>) {
         return;
     }
     for (id, mode, user) in [("plain", 0o755, 33), ("setuid", 0o4755, 0)] {
-        let write = |path: &Path| elf::write(path, 64, EFFECTIVE_USER, mode);
+        let write = |path: &Path| elf::write(path, 64, EXIT_WITH_EUID, mode);
         assert_eq!(run_program(&*bench, id, "web", write).await, Some(user), "{id}");
     }
     // A version 2 `security.capability` value with the effective flag set and CAP_NET_RAW permitted.
     let net_raw = [[1, 0, 0, 2], [0, 0x20, 0, 0], [0; 4], [0; 4], [0; 4]].concat();
     for (id, value, expected) in [("no-cap", None, 1), ("file-cap", Some(net_raw), 0)] {
         let write = |path: &Path| {
-            elf::write(path, 64, RAW_SOCKET, 0o755);
+            elf::write(path, 64, OPEN_RAW_SOCKET, 0o755);
             if let Some(value) = value {
                 xattr::set(path, "security.capability", &value).expect("setcap");
             }
@@ -104,7 +104,7 @@ async fn duplicate_layers_are_mounted_once(bench: Arc<dyn TestBench>) {
     assert_eq!((exit.code, output.as_str()), (Some(0), "middle\n"));
 }
 
-fn volume(host_path: PathBuf) -> Mount {
+fn data_volume_mount(host_path: PathBuf) -> Mount {
     Mount::Volume { host_path, target: "/srv/data".into(), ro: false, no_copy: false }
 }
 
@@ -129,7 +129,7 @@ async fn new_volume_is_populated_from_image(bench: Arc<dyn TestBench>) {
     fs::create_dir_all(bench.scratch_dir().join("volumes/.new.new/half")).expect("mkdir");
     let script = "cat default.conf link | head -n 2; echo changed > default.conf; cat sub/same; touch node.lock; stat -c '%a %u:%g' . sub tool";
     let mut spec = with_layer(&*bench, shell_spec(&*bench, "fill", script), populate_data_dir);
-    spec.mounts = vec![volume(path.clone())];
+    spec.mounts = vec![data_volume_mount(path.clone())];
     spec.workdir = Some("/srv/data".into());
     spec.user = Some("0".into());
     let (_, output) = run_container(&*bench, &spec).await;
@@ -185,7 +185,7 @@ async fn existing_volume_is_not_modified(bench: Arc<dyn TestBench>) {
         shell_spec(&*bench, "old", "ls /srv/data; stat -c %u /srv/data"),
         populate_data_dir,
     );
-    spec.mounts = vec![volume(path.clone())];
+    spec.mounts = vec![data_volume_mount(path.clone())];
     assert_eq!(run_container(&*bench, &spec).await.1, "0\n");
     assert_eq!(fs::metadata(&path).expect("stat").uid(), 0);
 }
@@ -249,7 +249,8 @@ async fn volume_nested_in_read_only_volume_is_visible(bench: Arc<dyn TestBench>)
     assert_eq!(run_container(&*bench, &spec).await.1, "rows\n");
 }
 
-/// systemd-resolved leaves such a symlink in root filesystems that are then packed into images.
+/// systemd-resolved makes `/etc/resolv.conf` a symlink into `/run`. Images built from such a root filesystem contain a
+/// dangling symlink at a mount target.
 async fn mount_targets_follow_symlinks_in_image(bench: Arc<dyn TestBench>) {
     let script =
         "cat /etc/resolv.conf /etc/hosts /data/file; readlink /etc/resolv.conf; stat -c %a /run";
@@ -302,8 +303,10 @@ async fn host_dev_can_be_bind_mounted(bench: Arc<dyn TestBench>) {
     nix::sys::stat::mknod(&dir.join("null"), nix::sys::stat::SFlag::S_IFCHR, mode, null)
         .expect("mknod");
     let bind = Mount::Bind { source: dir.clone(), target: "/dev".into(), ro: false };
-    let spec =
-        ContainerSpec { mounts: vec![bind], ..command(&*bench, "dev", &["cat", "/dev/sensor"]) };
+    let spec = ContainerSpec {
+        mounts: vec![bind],
+        ..command_spec(&*bench, "dev", &["cat", "/dev/sensor"])
+    };
     assert_eq!(run_container(&*bench, &spec).await.1, "21 C\n");
     // Skip runc, the backend without `exec_reaper`, because it creates its own mount points in `/dev`.
     if bench.runtime().capabilities().exec_reaper {
@@ -318,13 +321,13 @@ async fn workdir_is_created_inside_volume(bench: Arc<dyn TestBench>) {
     let dir = bench.scratch_dir().join("app");
     fs::create_dir(&dir).expect("mkdir");
     let bind = Mount::Bind { source: dir.clone(), target: "/app".into(), ro: false };
-    let mut spec = ContainerSpec { mounts: vec![bind], ..command(&*bench, "build", &["pwd"]) };
+    let mut spec = ContainerSpec { mounts: vec![bind], ..command_spec(&*bench, "build", &["pwd"]) };
     spec.workdir = Some("/app/build/now".into());
     assert_eq!(run_container(&*bench, &spec).await.1, "/app/build/now\n");
     assert!(dir.join("build/now").is_dir());
 }
 
-/// Otherwise a container could write to a disk that the host later mounts below a read-only bind mount.
+/// If mounts propagated, a container could write to a disk that the host later mounts below a read-only bind mount.
 async fn later_host_mounts_do_not_propagate(bench: Arc<dyn TestBench>) {
     struct MountGuard(PathBuf);
     impl Drop for MountGuard {
@@ -357,8 +360,10 @@ async fn binary_can_be_added_before_start(bench: Arc<dyn TestBench>) {
     fs::create_dir(&dir).expect("mkdir");
     let mounts = vec![Mount::Bind { source: dir.clone(), target: "/programs".into(), ro: false }];
     let spec_for = |id: &str| {
-        let mut spec =
-            ContainerSpec { mounts: mounts.clone(), ..command(&*bench, id, &["/programs/run"]) };
+        let mut spec = ContainerSpec {
+            mounts: mounts.clone(),
+            ..command_spec(&*bench, id, &["/programs/run"])
+        };
         spec.options.filled_later = true;
         spec
     };
@@ -388,7 +393,7 @@ async fn unrunnable_executable_error_names_the_cause(bench: Arc<dyn TestBench>) 
         ("vault", &busybox, Some(&ipc_lock), "--cap-add IPC_LOCK"),
     ];
     for (id, content, capability, expected) in cases {
-        let spec = with_layer(&*bench, command(&*bench, id, &["/program"]), |layer| {
+        let spec = with_layer(&*bench, command_spec(&*bench, id, &["/program"]), |layer| {
             let path = layer.join("program");
             fs::write(&path, content).expect("write");
             fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).expect("chmod");

@@ -17,7 +17,7 @@ case_list! {
         pids_limit_is_enforced, container_has_private_namespaces, network_namespace_is_joined_by_path,
     ],
     |caps| caps.real_processes && caps.update => [limits_can_be_changed],
-    |caps| caps.real_processes && caps.oom => [oom_kill_of_init_is_reported, oom_kill_of_child_is_not_exit_cause],
+    |caps| caps.real_processes && caps.detects_oom => [oom_kill_of_init_is_reported, oom_kill_of_child_is_not_exit_cause],
 }
 
 /// Shell command that prints the lines of `/proc/self/status` that show a process's confinement.
@@ -118,7 +118,8 @@ async fn bind_volume_and_tmpfs_mounts_work(bench: Arc<dyn TestBench>) {
     assert_eq!(fs::read(scratch.join("dir/a")).expect("bind"), b"a\n");
     assert_eq!(fs::read(scratch.join("vol/ume/b")).expect("volume"), b"b\n");
     assert_eq!(fs::read(scratch.join("hosts")).expect("hosts"), b"10.0.0.1 other\n");
-    // Simulate another container that replaces the directory with a symlink after it was checked.
+    // Simulate an attack by another container, which replaces a bind source with a symlink after the source was
+    // validated.
     fs::rename(scratch.join("dir"), scratch.join("away")).expect("rename");
     std::os::unix::fs::symlink("/etc", scratch.join("dir")).expect("symlink");
     spec.id = crate::contract::bench::container_id("exchanged");
@@ -178,7 +179,7 @@ async fn limits_can_be_changed(bench: Arc<dyn TestBench>) {
     assert!(runtime.create(&spec).await.is_ok(), "the original spec still matches");
 }
 
-/// runc's own threads also count towards the limit until the command starts.
+/// The limit must leave room for runc's own threads, which count towards it until the command starts.
 async fn pids_limit_is_enforced(bench: Arc<dyn TestBench>) {
     let script = "for i in $(seq 20); do sleep 60 & done; wait";
     let spec = ContainerSpec {

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::contract::bench::{TestBench, command, ignore_stop_spec, running_spec, shell_spec};
+use crate::contract::bench::{TestBench, command_spec, ignore_stop_spec, running_spec, shell_spec};
 use crate::contract::exec::{run_exec, shell_exec, start_container};
-use crate::contract::recovery::{kill, kill_shim, shim_pid, wait_for_exit};
+use crate::contract::recovery::{kill_shim, send_sigkill, shim_pid, wait_for_exit};
 use crate::contract::{WAIT_TIMEOUT, case_list, eventually, within};
 use crate::error::RuntimeError;
 use crate::lease::{self, Lease, now_ms};
@@ -29,7 +29,8 @@ case_list! {
 const LEASE_MS: u64 = 300;
 const FREEZE_DURATION: Duration = Duration::from_secs(1);
 
-/// A container's lease file. The lease has no effect until `arm` writes the file.
+/// A container's lease file. The lease takes effect (is *armed*) only when `write_renewal` creates the file, and
+/// expires `LEASE_MS` later.
 struct TestLease {
     dir: tempfile::TempDir,
 }
@@ -45,7 +46,7 @@ impl TestLease {
         self.dir.path().join("lease")
     }
 
-    fn arm(&self) {
+    fn write_renewal(&self) {
         lease::write(&self.file(), now_ms()).expect("write the lease");
     }
 }
@@ -95,7 +96,7 @@ async fn lease_can_be_armed_after_start(bench: Arc<dyn TestBench>) {
     let (unarmed, armed) =
         (start_container(&*bench, unarmed).await, start_container(&*bench, armed).await);
     let armed_ms = now_ms();
-    lease.arm();
+    lease.write_renewal();
     let exit = within("the lease expires", runtime.wait(&armed)).await.expect("wait");
     assert_eq!(exit.signal, Some(9));
     assert!(now_ms() - armed_ms >= LEASE_MS, "the container was killed early");
@@ -113,9 +114,9 @@ async fn lease_expiry_kills_without_worker_and_shim(bench: Arc<dyn TestBench>) {
     // Freeze for longer than any wait of this case.
     bench.runtime().freeze(&id, WAIT_TIMEOUT * 2).await.expect("freeze");
     assert!(cgroup.processes().len() >= 2);
-    bench.abandon();
+    bench.simulate_crash();
     kill_shim(&*bench, &id).await;
-    lease.arm();
+    lease.write_renewal();
     eventually("all processes exit", || cgroup.processes().is_empty()).await;
 }
 
@@ -123,10 +124,10 @@ async fn lease_expiry_also_kills_toolbox(bench: Arc<dyn TestBench>) {
     let mut spec = ignore_stop_spec(&*bench, "leased");
     let lease = TestLease::assign_to(&mut spec);
     let id = start_container(&*bench, spec).await;
-    let mut toolbox = command(&*bench, "toolbox", &["sleep", "600"]);
+    let mut toolbox = command_spec(&*bench, "toolbox", &["sleep", "600"]);
     toolbox.options.beside = Some(init_pid(&*bench, &id).await);
     let toolbox = start_container(&*bench, toolbox).await;
-    lease.arm();
+    lease.write_renewal();
     let exit = within("the toolbox exits", bench.runtime().wait(&toolbox)).await.expect("wait");
     assert_eq!(exit.signal, Some(9));
 }
@@ -141,9 +142,9 @@ async fn killed_guard_process_is_replaced(bench: Arc<dyn TestBench>) {
         !pids.is_empty()
     })
     .await;
-    kill(pids[0]);
+    send_sigkill(pids[0]);
     wait_for_exit(pids[0]).await;
-    lease.arm();
+    lease.write_renewal();
     let exit = within("the lease expires", bench.runtime().wait(&id)).await.expect("wait");
     assert_eq!(exit.signal, Some(9));
 }
@@ -186,7 +187,7 @@ async fn freeze_times_out_without_worker_and_shim(bench: Arc<dyn TestBench>) {
     let (id, length) = start_writer(&*bench).await;
     bench.runtime().freeze(&id, FREEZE_DURATION).await.expect("freeze");
     let frozen_length = length();
-    bench.abandon();
+    bench.simulate_crash();
     kill_shim(&*bench, &id).await;
     eventually("the container resumes", || length() > frozen_length).await;
 }

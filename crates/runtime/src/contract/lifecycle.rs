@@ -80,7 +80,8 @@ async fn kill_is_reported_as_signal(bench: Arc<dyn TestBench>) {
         (exit.code, exit.signal, exit.shell_exit_code(), exit.oom_killed()),
         (None, Some(9), Some(137), false)
     );
-    // This matches the kernel, which accepts signals for an exited process until it is reaped.
+    // Signalling an exited container succeeds, just as the kernel accepts signals for an exited process until it is
+    // reaped.
     runtime.signal(&spec.id, Signal::TERM).await.expect("signal after exit");
 }
 

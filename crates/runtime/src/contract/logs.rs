@@ -86,7 +86,8 @@ async fn follow_ends_when_container_exits(bench: Arc<dyn TestBench>) {
     assert_eq!(first.text, b"first");
     let mut from_now =
         runtime.logs(&spec.id, LogQuery { follow: true, tail: Some(0), since_unix_nanos: None });
-    // `tail: 0` is evaluated when the stream is first polled, which must happen before the container exits.
+    // With `tail: 0`, the stream starts at the end of the log as of its first poll. Poll it before the container exits,
+    // or it would miss the last line.
     within("a new line", from_now.next()).await.expect("line").expect("logs");
     let from_now = tokio::spawn(from_now.collect::<Vec<_>>());
     // The trap is installed after the first line, so resend the signal until the container exits.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use crate::contract::bench::{command, shell_spec};
+use crate::contract::bench::{command_spec, shell_spec};
 use crate::contract::exec::run_exec;
 use crate::contract::isolation::PRINT_CONFINEMENT;
 use crate::contract::process::run_container;
@@ -26,7 +26,7 @@ fn strings(texts: &[&str]) -> Vec<String> {
     texts.iter().map(|text| (*text).to_owned()).collect()
 }
 
-fn spec_with(
+fn spec_with_options(
     bench: &dyn TestBench,
     id: &str,
     script: &str,
@@ -35,7 +35,7 @@ fn spec_with(
     ContainerSpec { options, ..shell_spec(bench, id, script) }
 }
 
-async fn create_error(bench: &dyn TestBench, spec: &ContainerSpec) -> String {
+async fn expect_create_error(bench: &dyn TestBench, spec: &ContainerSpec) -> String {
     match bench.runtime().create(spec).await.expect_err("refused") {
         RuntimeError::Refused { reason, .. } => reason,
         RuntimeError::Invalid { source, .. } => source.to_string(),
@@ -50,7 +50,8 @@ async fn capabilities_are_added_and_dropped(bench: Arc<dyn TestBench>) {
         ..RuntimeOptions::default()
     };
     let (_, output) =
-        run_container(&*bench, &spec_with(&*bench, "more", PRINT_CONFINEMENT, adjusted)).await;
+        run_container(&*bench, &spec_with_options(&*bench, "more", PRINT_CONFINEMENT, adjusted))
+            .await;
     let expected = ["00000000a88425fa", "00000000a08425fa"];
     assert!(
         expected.iter().any(|set| output.contains(&format!("CapEff:{set}\nCapBnd:{set}\n"))),
@@ -62,13 +63,14 @@ async fn capabilities_are_added_and_dropped(bench: Arc<dyn TestBench>) {
         ..RuntimeOptions::default()
     };
     let (_, output) =
-        run_container(&*bench, &spec_with(&*bench, "one", PRINT_CONFINEMENT, only_net_raw)).await;
+        run_container(&*bench, &spec_with_options(&*bench, "one", PRINT_CONFINEMENT, only_net_raw))
+            .await;
     assert!(output.contains("CapEff:0000000000002000\nCapBnd:0000000000002000\n"), "{output}");
     // The seccomp filter allows more system calls when capabilities are added.
     let admin = RuntimeOptions { cap_add: strings(&["SYS_ADMIN"]), ..RuntimeOptions::default() };
     let (_, output) = run_container(
         &*bench,
-        &spec_with(
+        &spec_with_options(
             &*bench,
             "admin",
             "mount -t tmpfs none /tmp && unshare -n true && echo mounted",
@@ -79,7 +81,7 @@ async fn capabilities_are_added_and_dropped(bench: Arc<dyn TestBench>) {
     assert_eq!(output, "mounted\n");
     let unknown = RuntimeOptions { cap_add: strings(&["FLY"]), ..RuntimeOptions::default() };
     assert!(
-        create_error(&*bench, &spec_with(&*bench, "wrong", "true", unknown))
+        expect_create_error(&*bench, &spec_with_options(&*bench, "wrong", "true", unknown))
             .await
             .contains("`FLY`")
     );
@@ -89,7 +91,7 @@ async fn ulimits_apply_to_command_and_execs(bench: Arc<dyn TestBench>) {
     let limit = |name: &str, soft, hard| Ulimit { name: name.into(), soft, hard };
     let ulimits = vec![limit("nofile", Some(100), Some(200)), limit("core", Some(0), Some(0))];
     let script = "ulimit -n; ulimit -Hn; ulimit -c; sleep 600";
-    let spec = spec_with(
+    let spec = spec_with_options(
         &*bench,
         "ulimits",
         script,
@@ -120,7 +122,7 @@ async fn sysctls_apply_only_to_container(bench: Arc<dyn TestBench>) {
     let options =
         RuntimeOptions { sysctls: sysctl("kernel.msgmax", "4321"), ..RuntimeOptions::default() };
     assert_eq!(
-        run_container(&*bench, &spec_with(&*bench, "sysctl", script, options)).await.1,
+        run_container(&*bench, &spec_with_options(&*bench, "sysctl", script, options)).await.1,
         "4321\n"
     );
     assert_ne!(fs::read_to_string("/proc/sys/kernel/msgmax").expect("host value"), "4321\n");
@@ -128,7 +130,8 @@ async fn sysctls_apply_only_to_container(bench: Arc<dyn TestBench>) {
         sysctls: sysctl("net.ipv4.no_such_thing", "1"),
         ..RuntimeOptions::default()
     };
-    let reason = create_error(&*bench, &spec_with(&*bench, "unknown", "true", options)).await;
+    let reason =
+        expect_create_error(&*bench, &spec_with_options(&*bench, "unknown", "true", options)).await;
     assert!(reason.contains("net.ipv4.no_such_thing"), "{reason}");
 }
 
@@ -141,17 +144,21 @@ async fn groups_shm_size_and_oom_score_apply(bench: Arc<dyn TestBench>) {
     };
     let script =
         "id -G; df -k /dev/shm | tail -n 1 | awk '{print $2}'; cat /proc/self/oom_score_adj";
-    let (_, output) = run_container(&*bench, &spec_with(&*bench, "groups", script, options)).await;
+    let (_, output) =
+        run_container(&*bench, &spec_with_options(&*bench, "groups", script, options)).await;
     assert_eq!(output, "0 44 77\n131072\n321\n");
     let options = RuntimeOptions { groups: strings(&["strangers"]), ..RuntimeOptions::default() };
-    let reason = create_error(&*bench, &spec_with(&*bench, "strangers", "true", options)).await;
+    let reason =
+        expect_create_error(&*bench, &spec_with_options(&*bench, "strangers", "true", options))
+            .await;
     assert!(reason.contains("`strangers`"), "{reason}");
 }
 
 async fn no_new_privileges_is_set_on_request(bench: Arc<dyn TestBench>) {
     let options = RuntimeOptions { no_new_privileges: true, ..RuntimeOptions::default() };
     let (_, output) =
-        run_container(&*bench, &spec_with(&*bench, "nnp", PRINT_CONFINEMENT, options)).await;
+        run_container(&*bench, &spec_with_options(&*bench, "nnp", PRINT_CONFINEMENT, options))
+            .await;
     assert!(output.contains("NoNewPrivs:1\n") && output.contains("Seccomp:2\n"), "{output}");
 }
 
@@ -159,11 +166,12 @@ async fn seccomp_and_path_masking_can_be_disabled(bench: Arc<dyn TestBench>) {
     let options = RuntimeOptions { seccomp_unconfined: true, ..RuntimeOptions::default() };
     let script = format!("{PRINT_CONFINEMENT}; unshare -U true && echo unshared");
     let (_, output) =
-        run_container(&*bench, &spec_with(&*bench, "unfiltered", &script, options)).await;
+        run_container(&*bench, &spec_with_options(&*bench, "unfiltered", &script, options)).await;
     assert!(output.contains("Seccomp:0\n") && output.contains("unshared\n"), "{output}");
     let options = RuntimeOptions { system_paths_unconfined: true, ..RuntimeOptions::default() };
     let script = "grep -c ' /proc/' /proc/self/mounts";
-    let (_, output) = run_container(&*bench, &spec_with(&*bench, "paths", script, options)).await;
+    let (_, output) =
+        run_container(&*bench, &spec_with_options(&*bench, "paths", script, options)).await;
     assert_eq!(output, "0\n", "no path in /proc is masked");
 }
 
@@ -173,7 +181,8 @@ async fn device_is_added_by_path(bench: Arc<dyn TestBench>) {
         ..RuntimeOptions::default()
     };
     let script = "head -c 5 /dev/mine/zero | wc -c; stat -c '%t %T' /dev/mine/zero";
-    let (_, output) = run_container(&*bench, &spec_with(&*bench, "device", script, options)).await;
+    let (_, output) =
+        run_container(&*bench, &spec_with_options(&*bench, "device", script, options)).await;
     assert_eq!(output, "5\n1 5\n");
     // A container can create a node for any device, as unpacking archives requires, but can use only the devices that
     // it was granted, with the granted permissions.
@@ -181,12 +190,14 @@ async fn device_is_added_by_path(bench: Arc<dyn TestBench>) {
         RuntimeOptions { devices: strings(&["/dev/kmsg:/dev/log:w"]), ..RuntimeOptions::default() };
     let script = "mknod /null c 1 3 && echo x > /null && echo made; mknod /disk b 7 0 && cat /disk; \
                   cat /dev/null > /dev/log && echo written; cat < /dev/log";
-    let (_, output) = run_container(&*bench, &spec_with(&*bench, "rules", script, options)).await;
+    let (_, output) =
+        run_container(&*bench, &spec_with_options(&*bench, "rules", script, options)).await;
     assert!(output.contains("made\n") && output.contains("written\n"), "{output}");
     assert_eq!(output.matches("not permitted").count(), 2, "{output}");
     let options =
         RuntimeOptions { devices: strings(&["/dev/no-such-device"]), ..RuntimeOptions::default() };
-    let reason = create_error(&*bench, &spec_with(&*bench, "absent", "true", options)).await;
+    let reason =
+        expect_create_error(&*bench, &spec_with_options(&*bench, "absent", "true", options)).await;
     assert!(reason.contains("/dev/no-such-device does not exist on this node"), "{reason}");
 }
 
@@ -205,13 +216,17 @@ async fn cdi_device_is_added_by_name(bench: Arc<dyn TestBench>) {
     let device =
         |name: &str| RuntimeOptions { devices: strings(&[name]), ..RuntimeOptions::default() };
     let script = "echo $DRIVER; cat /lib/driver; head -c 3 /dev/gpu0 | wc -c";
-    let (_, output) =
-        run_container(&*bench, &spec_with(&*bench, "gpu", script, device("vendor.com/gpu=0")))
-            .await;
+    let (_, output) = run_container(
+        &*bench,
+        &spec_with_options(&*bench, "gpu", script, device("vendor.com/gpu=0")),
+    )
+    .await;
     assert_eq!(output, "yes\ndriver\n3\n");
-    let reason =
-        create_error(&*bench, &spec_with(&*bench, "gpu-7", "true", device("vendor.com/gpu=7")))
-            .await;
+    let reason = expect_create_error(
+        &*bench,
+        &spec_with_options(&*bench, "gpu-7", "true", device("vendor.com/gpu=7")),
+    )
+    .await;
     assert!(
         reason.contains("vendor.com/gpu=7") && reason.contains("there are: vendor.com/gpu=0"),
         "{reason}"
@@ -222,7 +237,8 @@ async fn terminal_output_is_logged(bench: Arc<dyn TestBench>) {
     let options = RuntimeOptions { tty: true, ..RuntimeOptions::default() };
     let script =
         "test -t 0 && test -t 1 && tty; echo to the console > /dev/console; echo $TERM; exit 3";
-    let (exit, output) = run_container(&*bench, &spec_with(&*bench, "tty", script, options)).await;
+    let (exit, output) =
+        run_container(&*bench, &spec_with_options(&*bench, "tty", script, options)).await;
     assert_eq!((exit.code, output.as_str()), (Some(3), "/dev/pts/0\nto the console\nxterm\n"));
 }
 
@@ -234,8 +250,10 @@ async fn open_stdin_never_reaches_eof(bench: Arc<dyn TestBench>) {
         [("open", true, "plain\n143\n"), ("closed", false, "plain\n0\n")]
     {
         let options = RuntimeOptions { open_stdin, ..RuntimeOptions::default() };
-        let spec =
-            ContainerSpec { user: Some("web".into()), ..spec_with(&*bench, id, script, options) };
+        let spec = ContainerSpec {
+            user: Some("web".into()),
+            ..spec_with_options(&*bench, id, script, options)
+        };
         assert_eq!(run_container(&*bench, &spec).await.1, expected);
     }
 }
@@ -246,7 +264,7 @@ async fn privileged_container_has_host_root_access(bench: Arc<dyn TestBench>) {
         "{PRINT_CONFINEMENT}; stat -c '%t %T' /dev/kmsg; grep -c 'sysfs ro' /proc/self/mounts"
     );
     let (_, output) =
-        run_container(&*bench, &spec_with(&*bench, "privileged", &script, options)).await;
+        run_container(&*bench, &spec_with_options(&*bench, "privileged", &script, options)).await;
     let own_status = fs::read_to_string("/proc/self/status").expect("status");
     let bounding =
         own_status.lines().find_map(|line| line.strip_prefix("CapBnd:")).expect("CapBnd").trim();
@@ -258,7 +276,7 @@ async fn init_reaps_zombies_and_forwards_signals(bench: Arc<dyn TestBench>) {
     let options = RuntimeOptions { init: true, ..RuntimeOptions::default() };
     let script =
         "trap 'echo asked; exit 7' TERM; (sleep 0.01 &); echo $$; while :; do sleep 0.02; done";
-    let spec = spec_with(&*bench, "init", script, options);
+    let spec = spec_with_options(&*bench, "init", script, options);
     if let Err(error) = bench.runtime().create(&spec).await {
         assert!(
             error.to_string().contains("libcontainer"),
@@ -284,7 +302,7 @@ async fn init_reaps_zombies_and_forwards_signals(bench: Arc<dyn TestBench>) {
     // If a signal kills the command, the exit code is 128 plus the signal number, as in a shell.
     let killed = RuntimeOptions { init: true, ..RuntimeOptions::default() };
     let (exit, _) =
-        run_container(&*bench, &spec_with(&*bench, "init-9", "kill -9 $$", killed)).await;
+        run_container(&*bench, &spec_with_options(&*bench, "init-9", "kill -9 $$", killed)).await;
     assert_eq!(exit.code, Some(137));
 }
 
@@ -296,7 +314,7 @@ async fn tmpfs_mount_options_apply(bench: Arc<dyn TestBench>) {
         options: strings(options),
     };
     let script = "for t in /a /b; do cp /bin/busybox $t/true; $t/true 2>/dev/null && echo $t runs; done; stat -c %a /b";
-    let mut spec = command(&*bench, "tmpfs", &["sh", "-c", script]);
+    let mut spec = command_spec(&*bench, "tmpfs", &["sh", "-c", script]);
     spec.mounts =
         vec![tmpfs("/a", &["noexec"]), tmpfs("/b", &["noexec", "exec", "mode=700", "size=8m"])];
     assert_eq!(run_container(&*bench, &spec).await.1, "/b runs\n700\n");

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
-use crate::contract::bench::{command, container_id, running_spec, shell_spec};
+use crate::contract::bench::{command_spec, container_id, running_spec, shell_spec};
 use crate::contract::logs::read_log_text;
 use crate::contract::{TestBench, case_list, eventually, within};
 use crate::error::RuntimeError;
@@ -104,7 +104,7 @@ async fn failed_create_leaves_nothing_behind(bench: Arc<dyn TestBench>) {
         ro: true,
     };
     let bad = [
-        ("no-such-program", command(&*bench, "again", &["no-such-program"])),
+        ("no-such-program", command_spec(&*bench, "again", &["no-such-program"])),
         ("nobody-knows", ContainerSpec { user: Some("nobody-knows".into()), ..good.clone() }),
         ("missing-file", ContainerSpec { mounts: vec![missing], ..good.clone() }),
         ("missing-layer", no_layer),
@@ -172,7 +172,7 @@ async fn non_executable_command_reports_error(bench: Arc<dyn TestBench>) {
         mounts: vec![Mount::Bind { source: program.clone(), target: "/program".into(), ro: true }],
         ..spec
     };
-    let spec = mount(command(&*bench, "program", &["/program"]));
+    let spec = mount(command_spec(&*bench, "program", &["/program"]));
     let set_mode =
         |mode| fs::set_permissions(&program, PermissionsExt::from_mode(mode)).expect("chmod");
     fs::write(&program, "#!/bin/sh\nexit 5\n").expect("write");
@@ -188,7 +188,7 @@ async fn non_executable_command_reports_error(bench: Arc<dyn TestBench>) {
     set_mode(0o700);
     assert_eq!(run_container(&*bench, &spec).await.0.code, Some(5), "root may execute it");
     fs::write(&program, [0x7f, b'E', b'L', b'F', 9, 9, 9]).expect("write");
-    let spec = mount(command(&*bench, "garbage", &["/program"]));
+    let spec = mount(command_spec(&*bench, "garbage", &["/program"]));
     bench.runtime().create(&spec).await.expect("create");
     if bench.runtime().start(&spec.id).await.is_ok() {
         let exit = within("exit", bench.runtime().wait(&spec.id)).await.expect("wait");

@@ -44,14 +44,14 @@ pub fn shim_pid(bench: &dyn TestBench, id: &ContainerId) -> Option<u32> {
     lock_holder(&ContainerDir::new(bench.container_dir(id))).expect("lock").filter(|pid| *pid != 0)
 }
 
-pub fn kill(pid: u32) {
+pub fn send_sigkill(pid: u32) {
     let pidfd = sys::pidfd_open(pid).expect("the process is alive");
     sys::pidfd_send_signal(pidfd.as_fd(), 9).expect("kill");
 }
 
 pub async fn kill_shim(bench: &dyn TestBench, id: &ContainerId) {
     let pid = shim_pid(bench, id).expect("a shim");
-    kill(pid);
+    send_sigkill(pid);
     eventually("the shim is gone", || shim_pid(bench, id) != Some(pid)).await;
 }
 
@@ -106,7 +106,7 @@ async fn exit_during_downtime_is_replayed(bench: Arc<dyn TestBench>) {
     let script = "while [ ! -e /go/on ]; do sleep 0.02; done; echo bye; exit 11";
     let spec = ContainerSpec { mounts: vec![mount], ..shell_spec(&*bench, "away", script) };
     start_and_inspect(&*bench, &spec).await;
-    bench.abandon();
+    bench.simulate_crash();
     fs::write(control_dir.join("on"), "").expect("write");
     eventually("the shim exits", || shim_pid(&*bench, &spec.id).is_none()).await;
     for _ in 0..2 {
@@ -149,7 +149,7 @@ async fn killed_shim_is_replaced_during_recovery(bench: Arc<dyn TestBench>) {
     let specs = [running_spec(&*bench, "lost-running"), running_spec(&*bench, "lost-created")];
     start_and_inspect(&*bench, &specs[0]).await;
     bench.runtime().create(&specs[1]).await.expect("create");
-    bench.abandon();
+    bench.simulate_crash();
     for spec in &specs {
         kill_shim(&*bench, &spec.id).await;
     }
@@ -172,9 +172,9 @@ async fn killed_shim_is_replaced_during_recovery(bench: Arc<dyn TestBench>) {
 async fn exit_code_is_unknown_after_unwatched_shim_loss(bench: Arc<dyn TestBench>) {
     let spec = running_spec(&*bench, "both");
     let pid = start_and_inspect(&*bench, &spec).await.pid.expect("pid");
-    bench.abandon();
+    bench.simulate_crash();
     kill_shim(&*bench, &spec.id).await;
-    kill(pid);
+    send_sigkill(pid);
     wait_for_exit(pid).await;
     for _ in 0..2 {
         let found = bench.reopen().recover().await.expect("recover");
@@ -194,8 +194,8 @@ async fn exit_code_is_unknown_after_watched_shim_loss(bench: Arc<dyn TestBench>)
     let spec = running_spec(&*bench, "watched");
     let pid = start_and_inspect(&*bench, &spec).await.pid.expect("pid");
     let shim = shim_pid(&*bench, &spec.id).expect("a shim");
-    kill(shim);
-    kill(pid);
+    send_sigkill(shim);
+    send_sigkill(pid);
     let exit = within("exit", runtime.wait(&spec.id)).await.expect("wait");
     assert_eq!(exit.code, None, "the exit code is unknown");
     runtime.remove(&spec.id, false).await.expect("remove");
@@ -205,7 +205,7 @@ async fn exit_code_is_unknown_after_watched_shim_loss(bench: Arc<dyn TestBench>)
 async fn unfinished_create_is_cleaned_up(bench: Arc<dyn TestBench>) {
     let spec = shell_spec(&*bench, "unfinished", "exit 2");
     let dir = bench.container_dir(&spec.id);
-    bench.abandon();
+    bench.simulate_crash();
     // Simulate a worker that crashed right after it wrote the spec.
     fs::create_dir_all(&dir).expect("mkdir");
     fs::write(dir.join("spec.json"), serde_json::to_vec(&spec).expect("json")).expect("write");
@@ -224,7 +224,7 @@ async fn damaged_directories_do_not_stop_recovery(bench: Arc<dyn TestBench>) {
     let before = start_and_inspect(&*bench, &good).await;
     let unreadable = running_spec(&*bench, "unreadable");
     let unreadable_pid = start_and_inspect(&*bench, &unreadable).await.pid.expect("pid");
-    bench.abandon();
+    bench.simulate_crash();
     let state_dir = bench.container_dir(&good.id).parent().expect("parent").to_owned();
     for (name, content) in
         [("garbage", &b"\xff\x00{"[..]), ("torn", b"{\"id\":\"to"), ("unreadable", b"")]
@@ -247,7 +247,7 @@ async fn damaged_directories_do_not_stop_recovery(bench: Arc<dyn TestBench>) {
 async fn running_container_survives_damaged_state_file(bench: Arc<dyn TestBench>) {
     let spec = running_spec(&*bench, "damaged");
     let before = start_and_inspect(&*bench, &spec).await;
-    bench.abandon();
+    bench.simulate_crash();
     fs::write(bench.container_dir(&spec.id).join("state.json"), b"{\"init\":").expect("write");
     let runtime = bench.reopen();
     assert_eq!(runtime.recover().await.expect("recover"), [before]);
@@ -289,9 +289,9 @@ fn edit_init_record(bench: &dyn TestBench, id: &ContainerId, change: impl FnOnce
 /// Starts a container, drops the runtime instance, and then kills both the shim and the container.
 async fn start_and_crash(bench: &dyn TestBench, spec: &ContainerSpec) {
     let pid = start_and_inspect(bench, spec).await.pid.expect("pid");
-    bench.abandon();
+    bench.simulate_crash();
     kill_shim(bench, &spec.id).await;
-    kill(pid);
+    send_sigkill(pid);
     wait_for_exit(pid).await;
 }
 
@@ -348,8 +348,8 @@ async fn recover_is_idempotent(bench: Arc<dyn TestBench>) {
     }
 }
 
-/// A killed shim loses only the output that it has read but not yet written. The rest stays in the FIFO for the next
-/// shim.
+/// A killed shim loses only the output that it has read from the container's FIFO but not yet written to the log.
+/// Unread output stays in the FIFO for the replacement shim.
 async fn logs_survive_a_killed_shim(bench: Arc<dyn TestBench>) {
     let control_dir = bench.scratch_dir().join("go");
     fs::create_dir(&control_dir).expect("mkdir");

@@ -106,7 +106,7 @@ impl EmbeddedRuntime {
 impl ContainerEntry {
     pub(super) async fn freeze(&self, max_duration: Duration) -> Result<()> {
         let (id, action) = (&self.spec.id, "freeze");
-        if self.exit().is_some() {
+        if self.exit_status().is_some() {
             return Err(wrong_state(id, "exited", action));
         }
         let at_most_ms = u32::try_from(max_duration.as_millis()).unwrap_or(u32::MAX);
@@ -120,7 +120,7 @@ impl ContainerEntry {
 
     pub(super) async fn thaw(&self) -> Result<bool> {
         let (id, action) = (&self.spec.id, "thaw");
-        if self.exit().is_some() {
+        if self.exit_status().is_some() {
             return Ok(false);
         }
         match control::send_request(&self.socket, &ShimRequest::Thaw, action, id).await? {

@@ -14,11 +14,11 @@ pub struct EmbeddedConfig {
     /// Absolute path of the cgroup below which each container gets its own cgroup, such as `/cluster/node-1`.
     pub cgroup_parent: PathBuf,
     /// Path of the shim binary. If `None`, the binary next to the current executable is used.
-    pub shim: Option<PathBuf>,
+    pub shim_path: Option<PathBuf>,
     /// OCI runtime that the shim uses to run containers.
     pub backend: OciBackend,
     /// Maximum number of containers that are created concurrently.
-    pub concurrent_starts: usize,
+    pub max_concurrent_creates: usize,
     /// Whether privileged containers are allowed. They have full root access to the host.
     pub allow_privileged: bool,
     /// Whether to set `no_new_privs` for all containers, which disables setuid binaries and file capabilities.
@@ -39,9 +39,9 @@ impl EmbeddedConfig {
             state_dir: base_dir.join("containers"),
             run_dir: base_dir.join("run"),
             cgroup_parent: cgroup_parent.into(),
-            shim: None,
+            shim_path: None,
             backend: OciBackend::default(),
-            concurrent_starts: 8,
+            max_concurrent_creates: 8,
             allow_privileged: false,
             no_new_privileges: false,
             cdi_dirs: default_cdi_dirs(),

@@ -12,7 +12,8 @@ use crate::shim::protocol::{ShimReply, ShimRequest};
 use crate::spec::ContainerId;
 use crate::status::ContainerExit;
 
-/// Timeout of a request. A shim normally replies within milliseconds, and its own helpers time out after 30 s.
+/// Timeout of a request. A shim normally replies within milliseconds. The timeout exceeds the 30 s that the shim allows
+/// its forked helper processes, so the shim can report their timeout first.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 /// Maximum size of a reply.
 const MAX_REPLY_BYTES: u64 = 1 << 20;
@@ -25,7 +26,7 @@ pub async fn send_request(
     id: &ContainerId,
 ) -> Result<ShimReply> {
     let exchange = async {
-        let mut stream = connect(socket, request).await?;
+        let mut stream = connect_and_send(socket, request).await?;
         read_reply(&mut stream).await
     };
     let reply = tokio::time::timeout(REQUEST_TIMEOUT, exchange)
@@ -36,7 +37,7 @@ pub async fn send_request(
 
 /// Waits for the container to exit. Fails if the shim is gone.
 pub async fn wait_exit(socket: &Path) -> io::Result<ContainerExit> {
-    let mut stream = connect(socket, &ShimRequest::Wait).await?;
+    let mut stream = connect_and_send(socket, &ShimRequest::Wait).await?;
     match read_reply(&mut stream).await? {
         ShimReply::Exited(exit) => Ok(exit),
         other => {
@@ -62,7 +63,10 @@ pub fn encode_request(request: &ShimRequest) -> io::Result<Vec<u8>> {
     Ok(line)
 }
 
-async fn connect(socket: &Path, request: &ShimRequest) -> io::Result<BufReader<UnixStream>> {
+async fn connect_and_send(
+    socket: &Path,
+    request: &ShimRequest,
+) -> io::Result<BufReader<UnixStream>> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(&encode_request(request)?).await?;
     Ok(BufReader::with_capacity(512, stream))

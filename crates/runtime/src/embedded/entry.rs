@@ -37,7 +37,7 @@ pub struct EntryStatus {
     /// Current lifecycle phase.
     pub phase: EntryPhase,
     /// The container's init process, once it exists.
-    pub process: Option<Arc<InitHandle>>,
+    pub init_process: Option<Arc<InitHandle>>,
     /// Creation time, in milliseconds since the epoch.
     pub created_unix_ms: u64,
     /// Start time, in milliseconds since the epoch.
@@ -77,7 +77,7 @@ impl ContainerEntry {
     pub fn new(spec: ContainerSpec, dir: ContainerDir, socket: PathBuf) -> Self {
         let status = EntryStatus {
             phase: EntryPhase::Creating,
-            process: None,
+            init_process: None,
             created_unix_ms: 0,
             started_unix_ms: None,
         };
@@ -97,7 +97,7 @@ impl ContainerEntry {
     }
 
     /// Returns the exit status if the container has exited.
-    pub fn exit(&self) -> Option<ContainerExit> {
+    pub fn exit_status(&self) -> Option<ContainerExit> {
         match self.phase() {
             EntryPhase::Visible(state) => state.exit(),
             EntryPhase::Creating | EntryPhase::Removed => None,
@@ -180,7 +180,7 @@ impl ContainerEntry {
         let status = self.status.borrow();
         let EntryPhase::Visible(state) = status.phase else { return None };
         let pid = status
-            .process
+            .init_process
             .as_ref()
             .map(|process| process.id.pid)
             .filter(|_| state.exit().is_none());
@@ -197,7 +197,7 @@ impl ContainerEntry {
     /// Builds the result of `create` for this container.
     pub fn to_created(&self) -> Result<CreatedContainer> {
         let status = self.status.borrow();
-        let pid = status.process.as_ref().map(|process| process.id.pid).unwrap_or_default();
+        let pid = status.init_process.as_ref().map(|process| process.id.pid).unwrap_or_default();
         let own_netns = || PathBuf::from(format!("/proc/{pid}/ns/net"));
         Ok(CreatedContainer { pid, netns: self.spec.netns.clone().unwrap_or_else(own_netns) })
     }
@@ -205,20 +205,20 @@ impl ContainerEntry {
     /// Builds the result of `start` for a container that is already running.
     pub fn to_started(&self) -> Result<StartedContainer> {
         let status = self.status.borrow();
-        let pid = status.process.as_ref().map(|process| process.id.pid).unwrap_or_default();
+        let pid = status.init_process.as_ref().map(|process| process.id.pid).unwrap_or_default();
         Ok(StartedContainer { pid, at_unix_ms: status.started_unix_ms.unwrap_or_default() })
     }
 
     /// Signals the init process through its pidfd, bypassing the shim. Returns whether the signal was sent.
     pub fn signal_directly(&self, signal: Signal) -> bool {
         let status = self.status.borrow();
-        let pidfd = status.process.as_ref().and_then(|process| process.pidfd.as_ref());
+        let pidfd = status.init_process.as_ref().and_then(|process| process.pidfd.as_ref());
         pidfd.is_some_and(|pidfd| sys::pidfd_send_signal(pidfd.as_fd(), signal.number()).is_ok())
     }
 
     /// Returns whether the init process is known and no longer running.
-    pub fn is_dead(&self) -> bool {
-        self.status.borrow().process.as_ref().is_some_and(|process| !process.id.is_alive())
+    pub fn is_init_dead(&self) -> bool {
+        self.status.borrow().init_process.as_ref().is_some_and(|process| !process.id.is_alive())
     }
 }
 

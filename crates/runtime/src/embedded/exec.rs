@@ -36,17 +36,18 @@ const MAX_PENDING_SIGNALS: usize = 16;
 pub async fn start_exec(entry: &ContainerEntry, exec: ExecSpec) -> Result<ExecSession> {
     let id = entry.spec.id.clone();
     let refused = |reason: String| RuntimeError::Refused { id: id.clone(), action: "exec", reason };
-    // An `attended` container waits for an exec without arguments, which starts its command.
+    // An exec without arguments attaches a user: it starts the command of a container that waits for this (option
+    // `attended`).
     let is_attach = exec.args.is_empty() && entry.spec.options.attended;
     let has_command = exec.args.first().is_some_and(|program| !program.is_empty());
-    if exec.copy.is_none() && !is_attach && !has_command {
+    if exec.copy_files.is_none() && !is_attach && !has_command {
         return Err(refused("there is no command".to_owned()));
     }
     let shim_error = |source| RuntimeError::Shim { id: id.clone(), action: "exec", source };
-    let wants_stdin = exec.stdin;
+    let wants_stdin = exec.attach_stdin;
     let console =
-        exec.terminal.map(|_| open_console(&entry.socket)).transpose().map_err(shim_error)?;
-    let needs_new_shim = console.is_some() || exec.copy.is_some();
+        exec.terminal_size.map(|_| open_console(&entry.socket)).transpose().map_err(shim_error)?;
+    let uses_newer_protocol = console.is_some() || exec.copy_files.is_some();
     let request = build_request(exec, console.as_ref());
     let line = control::encode_request(&request).map_err(shim_error)?;
     if line.len() > MAX_LINE_BYTES {
@@ -69,12 +70,13 @@ pub async fn start_exec(entry: &ContainerEntry, exec: ExecSpec) -> Result<ExecSe
     match control::read_reply(&mut stream).await {
         Ok(ShimReply::Pid { .. }) => {}
         Ok(reply) => return Err(reply_error(&id, "exec", reply)),
-        Err(error) if needs_new_shim && error.kind() == io::ErrorKind::UnexpectedEof => {
+        Err(error) if uses_newer_protocol && error.kind() == io::ErrorKind::UnexpectedEof => {
             return Err(refused(OLD_SHIM_MESSAGE.to_owned()));
         }
         Err(error) => return Err(shim_error(error)),
     }
-    let terminal = console.map(|console| ExecTerminal::new(console.receive()?)).transpose();
+    let terminal =
+        console.map(|console| ExecTerminal::new(console.receive_pty_master()?)).transpose();
     let terminal = terminal.map_err(shim_error)?;
     let (signals, signal_rx) = mpsc::channel(MAX_PENDING_SIGNALS);
     let exit = async move {
@@ -121,7 +123,7 @@ fn build_request(exec: ExecSpec, console: Option<&ConsoleSocket>) -> ShimRequest
         whole: exec.kill_descendants,
         kept: exec.kill_descendants && exec.reap_descendants,
     };
-    match (exec.copy, exec.terminal, console) {
+    match (exec.copy_files, exec.terminal_size, console) {
         (Some(copy), ..) => ShimRequest::Copy(copy),
         (None, Some(size), Some(console)) => {
             let console = console.path().to_owned();
@@ -156,7 +158,7 @@ struct StdioPipes {
     stderr: (OwnedFd, OwnedFd),
 }
 
-struct LocalEnds {
+struct RuntimePipeEnds {
     stdin: Option<Box<dyn AsyncWrite + Send + Unpin>>,
     stdout: Box<dyn AsyncRead + Send + Unpin>,
     stderr: Box<dyn AsyncRead + Send + Unpin>,
@@ -173,7 +175,7 @@ impl StdioPipes {
     }
 
     /// Splits the pipes into the exec process's ends and the runtime's ends.
-    fn split(self) -> io::Result<([OwnedFd; 3], LocalEnds)> {
+    fn split(self) -> io::Result<([OwnedFd; 3], RuntimePipeEnds)> {
         let (child_stdin, stdin) = match self.stdin {
             Some((reader, writer)) => {
                 let writer: Box<dyn AsyncWrite + Send + Unpin> =
@@ -184,7 +186,7 @@ impl StdioPipes {
         };
         let stdout = Box::new(pipe::Receiver::from_owned_fd(self.stdout.0)?);
         let stderr = Box::new(pipe::Receiver::from_owned_fd(self.stderr.0)?);
-        Ok(([child_stdin, self.stdout.1, self.stderr.1], LocalEnds { stdin, stdout, stderr }))
+        Ok(([child_stdin, self.stdout.1, self.stderr.1], RuntimePipeEnds { stdin, stdout, stderr }))
     }
 }
 

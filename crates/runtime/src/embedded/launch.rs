@@ -54,7 +54,7 @@ impl ShimBinary {
             }
         };
         fs::metadata(&path).map_err(io_error("find the shim program", &path))?;
-        let mount = sys::read_only_clone(&path)
+        let mount = sys::read_only_file_mount(&path)
             .map_err(io_error("create a read-only mount of the shim binary", &path))?;
         Ok(Self {
             path: PathBuf::from(format!("/proc/self/fd/{}", mount.as_raw_fd())),
@@ -105,8 +105,9 @@ pub async fn create(
     status
 }
 
-/// Starts the RCU grace period of a cgroup migration in the background. The shim moves the container's process into its
-/// cgroup about 10 ms from now, and then does not have to wait for the whole period.
+/// Prepares in the background for a fast cgroup migration. The first migration after a pause waits for an RCU grace
+/// period in the kernel. Triggering that wait now shortens it for the shim, which moves the container's process into
+/// its cgroup about 10 ms from now.
 fn spawn_migration_warm_up(inner: &EmbeddedInner) -> JoinHandle<()> {
     let hierarchies = inner.hierarchies.clone();
     tokio::task::spawn_blocking(move || {
@@ -117,7 +118,11 @@ fn spawn_migration_warm_up(inner: &EmbeddedInner) -> JoinHandle<()> {
 }
 
 /// Starts a new shim that adopts a container whose shim is gone.
-pub async fn adopt(inner: &Arc<EmbeddedInner>, id: &ContainerId, dir: &ContainerDir) -> Result<()> {
+pub async fn start_adopting_shim(
+    inner: &Arc<EmbeddedInner>,
+    id: &ContainerId,
+    dir: &ContainerDir,
+) -> Result<()> {
     start_shim(inner, id, dir, "adopt", true, LAUNCH_TIMEOUT).await
 }
 
@@ -125,20 +130,20 @@ pub async fn adopt(inner: &Arc<EmbeddedInner>, id: &ContainerId, dir: &Container
 fn prepare_dir(entry: &ContainerEntry) -> Result<Duration> {
     let dir = entry.dir.path();
     fs::create_dir(dir).map_err(io_error("make the container's folder", dir))?;
-    write_json(&entry.dir.spec(), &entry.spec, false)
-        .map_err(io_error("write", &entry.dir.spec()))?;
+    write_json(&entry.dir.spec_path(), &entry.spec, false)
+        .map_err(io_error("write", &entry.dir.spec_path()))?;
     let creates_volumes = entry.spec.creates_volumes();
     Ok(if creates_volumes { LAUNCH_TIMEOUT + VOLUME_CREATION_TIMEOUT } else { LAUNCH_TIMEOUT })
 }
 
 fn read_status(dir: &ContainerDir) -> Result<EntryStatus> {
     let record: Option<StateRecord> =
-        read_json(&dir.state()).map_err(io_error("read", &dir.state()))?;
-    let record =
-        record.ok_or_else(|| io_error("read", &dir.state())(io::ErrorKind::NotFound.into()))?;
+        read_json(&dir.state_path()).map_err(io_error("read", &dir.state_path()))?;
+    let record = record
+        .ok_or_else(|| io_error("read", &dir.state_path())(io::ErrorKind::NotFound.into()))?;
     Ok(EntryStatus {
         phase: EntryPhase::Visible(ContainerState::Created),
-        process: Some(InitHandle::new(record.init)),
+        init_process: Some(InitHandle::new(record.init)),
         created_unix_ms: record.created_unix_ms,
         started_unix_ms: record.started_unix_ms,
     })
@@ -155,7 +160,7 @@ async fn start_shim(
 ) -> Result<()> {
     let shim_error = |source| RuntimeError::Shim { id: id.clone(), action, source };
     let attempt = format!("{:x}.{:x}", std::process::id(), unix_nanos());
-    let (attempt_file, attempt_id) = (dir.attempt(), attempt.clone());
+    let (attempt_file, attempt_id) = (dir.attempt_path(), attempt.clone());
     run_blocking(action, move || {
         write_atomically(&attempt_file, &attempt_id).map_err(io_error("write", &attempt_file))
     })
@@ -165,7 +170,7 @@ async fn start_shim(
         socket: inner.socket_path(id),
         cgroup: inner.cgroup_path(id),
         backend: inner.config.backend,
-        attempt,
+        attempt_id: attempt,
         adopt,
         cdi_dirs: inner.config.cdi_dirs.clone(),
     };

@@ -48,7 +48,12 @@ fn query_holder(file: &File) -> io::Result<Option<u32>> {
 }
 
 fn open_lock_file(dir: &ContainerDir, create: bool) -> io::Result<Option<File>> {
-    match OpenOptions::new().read(true).write(true).create(create).truncate(false).open(dir.lock())
+    match OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(create)
+        .truncate(false)
+        .open(dir.lock_path())
     {
         Ok(file) => Ok(Some(file)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -28,7 +28,7 @@ pub fn stream(entry: &Arc<ContainerEntry>, query: LogQuery) -> LogStream {
     receiver.map_ok(|lines| stream::iter(lines).map(Ok)).try_flatten().boxed()
 }
 
-/// Sends the lines of one chunk at a time, so at most one chunk is buffered for a slow caller.
+/// Channel that carries the lines of one file chunk per message, so at most one chunk is buffered for a slow caller.
 type BatchSender = futures::channel::mpsc::Sender<Result<Vec<LogLine>>>;
 
 async fn send_lines(
@@ -90,11 +90,12 @@ impl QueryReader {
         Ok(Self { reader, query, lines_to_skip })
     }
 
-    /// Returns the lines of the next chunk, or `None` at the end. Only followers get output that was written after the
-    /// query began, because a container may write faster than this reads.
+    /// Returns the lines of the next chunk, or `None` at the end. Without `follow`, reading stops at the length that
+    /// the log had when the query began. Otherwise the query might never end, because a container may write faster than
+    /// this reads.
     fn next_lines(&mut self) -> io::Result<Option<Vec<LogLine>>> {
         let mut chunk = self.reader.read()?;
-        if chunk.is_none() && self.query.follow && self.reader.catch_up()? {
+        if chunk.is_none() && self.query.follow && self.reader.refresh_length()? {
             chunk = self.reader.read()?;
         }
         let Some(chunk) = chunk else { return Ok(None) };

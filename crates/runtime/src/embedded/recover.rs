@@ -1,7 +1,7 @@
 //! Recovery at startup: finds running containers, records the exits that were missed, and removes leftovers.
 //!
-//! Recovery never kills a container. It kills only leftovers that no caller can refer to, because they have no readable
-//! spec.
+//! Recovery never kills a known container. It kills only the processes of leftovers without a readable spec, which no
+//! caller could ever list or remove.
 
 use std::fs;
 use std::io;
@@ -56,7 +56,7 @@ pub async fn recover_all(inner: &Arc<EmbeddedInner>) -> Result<()> {
 
 /// Recovers one container from its directory and adds its entry. Does nothing if the entry exists already.
 pub async fn recover_container(inner: &Arc<EmbeddedInner>, id: &ContainerId) -> Result<()> {
-    if inner.get(id).is_some() {
+    if inner.find_entry(id).is_some() {
         return Ok(());
     }
     let dir = inner.container_dir(id);
@@ -74,10 +74,10 @@ pub async fn recover_container(inner: &Arc<EmbeddedInner>, id: &ContainerId) -> 
         {
             ProbeOutcome::Found(status) => break status,
             ProbeOutcome::Removed => return Ok(()),
-            ProbeOutcome::Orphaned => {
+            ProbeOutcome::NeedsShim => {
                 tracing::info!(%id, "adopting a container without a shim");
                 attempts += 1;
-                match launch::adopt(inner, id, &dir).await {
+                match launch::start_adopting_shim(inner, id, &dir).await {
                     // The container may have just exited, which the next probe detects.
                     Err(error) if attempts < MAX_ADOPTION_ATTEMPTS => {
                         tracing::debug!(%id, %error, "adoption failed")
@@ -102,14 +102,14 @@ pub async fn recover_container(inner: &Arc<EmbeddedInner>, id: &ContainerId) -> 
 
 enum ProbeOutcome {
     Found(EntryStatus),
-    Orphaned,
+    NeedsShim,
     Removed,
 }
 
 /// Reads a container's spec. If there is no readable spec, kills the container's processes and removes its directory.
 fn read_spec_or_discard(inner: &EmbeddedInner, id: &ContainerId) -> Result<Option<ContainerSpec>> {
     let dir = inner.container_dir(id);
-    match read_json::<ContainerSpec>(&dir.spec()) {
+    match read_json::<ContainerSpec>(&dir.spec_path()) {
         Ok(Some(spec)) if spec.id == *id => return Ok(Some(spec)),
         Ok(_) => tracing::warn!(%id, "removing a container directory without a spec"),
         Err(error) => {
@@ -135,17 +135,17 @@ fn probe_container(
 ) -> Result<ProbeOutcome> {
     let deadline = Instant::now() + SHIM_REPLY_TIMEOUT;
     loop {
-        let record: Option<StateRecord> = read_json(&dir.state()).unwrap_or(None);
+        let record: Option<StateRecord> = read_json(&dir.state_path()).unwrap_or(None);
         let process = record.as_ref().map(|record| InitHandle::new(record.init.clone()));
         let shim_pid = lock_holder(dir).map_err(io_error("check the lock of", dir.path()))?;
-        if shim_pid.is_none() && !dir.state().exists() && !dir.exit().exists() {
+        if shim_pid.is_none() && !dir.state_path().exists() && !dir.exit_path().exists() {
             tracing::info!(%id, "removing a container whose creation never finished");
             launch::clean_up_blocking(inner, id, dir)?;
             return Ok(ProbeOutcome::Removed);
         }
         let status = |phase| EntryStatus {
             phase,
-            process: process.clone(),
+            init_process: process.clone(),
             created_unix_ms: record
                 .as_ref()
                 .map(|record| record.created_unix_ms)
@@ -161,8 +161,8 @@ fn probe_container(
                     ContainerState::Exited(exit),
                 ))));
             }
-            ContainerCondition::Orphaned => return Ok(ProbeOutcome::Orphaned),
-            ContainerCondition::Supervised => {}
+            ContainerCondition::RunningWithoutShim => return Ok(ProbeOutcome::NeedsShim),
+            ContainerCondition::ShimAlive => {}
         }
         // A shim holds the lock. If it is still creating the container, it replies once it has finished.
         match query_state(&inner.socket_path(id), deadline) {
@@ -179,7 +179,7 @@ fn probe_container(
                 let phase = EntryPhase::Visible(state);
                 return Ok(ProbeOutcome::Found(EntryStatus {
                     phase,
-                    process: Some(process),
+                    init_process: Some(process),
                     created_unix_ms,
                     started_unix_ms,
                 }));
@@ -214,7 +214,7 @@ fn remove_leftovers(inner: &EmbeddedInner) -> Result<()> {
     for name in inner.hierarchies.cgroup(&inner.config.cgroup_parent).children() {
         match ContainerId::new(name.as_str()) {
             Ok(_) if name == crate::cgroup::ingress::CGROUP_NAME => {}
-            Ok(id) if !known.contains(&id) && inner.get(&id).is_none() => {
+            Ok(id) if !known.contains(&id) && inner.find_entry(&id).is_none() => {
                 tracing::info!(%id, "removing a cgroup that belongs to no container");
                 launch::kill_and_remove_cgroup(inner, &id)?;
             }

@@ -31,9 +31,9 @@ pub enum ContainerCondition {
     /// The container has exited.
     Exited(ContainerExit),
     /// A shim holds the container's lock, so the request should be retried.
-    Supervised,
+    ShimAlive,
     /// The container is alive but has no shim.
-    Orphaned,
+    RunningWithoutShim,
 }
 
 /// Starts the watcher of a live container. The watcher is restarted after a panic, because the container's exit would
@@ -95,16 +95,16 @@ async fn handle_shim_disconnect(
 ) -> Result<Option<ContainerExit>> {
     let (task_inner, task_entry) = (inner.clone(), entry.clone());
     let condition = run_blocking("watch", move || {
-        let process = task_entry.status().process;
+        let process = task_entry.status().init_process;
         determine_condition(&task_inner, &task_entry.spec.id, &task_entry.dir, process.as_deref())
     })
     .await?;
     match condition {
         ContainerCondition::Exited(exit) => Ok(Some(exit)),
-        ContainerCondition::Supervised => Ok(None),
-        ContainerCondition::Orphaned => {
+        ContainerCondition::ShimAlive => Ok(None),
+        ContainerCondition::RunningWithoutShim => {
             tracing::warn!(id = %entry.spec.id, "the shim was killed, starting another for its container");
-            launch::adopt(inner, &entry.spec.id, &entry.dir).await?;
+            launch::start_adopting_shim(inner, &entry.spec.id, &entry.dir).await?;
             Ok(None)
         }
     }
@@ -120,7 +120,7 @@ pub fn determine_condition(
 ) -> Result<ContainerCondition> {
     // Check the lock before the exit file, because a shim writes the file before it releases the lock.
     let has_shim = is_locked(dir)?;
-    let has_exit_file = match read_json::<ContainerExit>(&dir.exit()) {
+    let has_exit_file = match read_json::<ContainerExit>(&dir.exit_path()) {
         Ok(Some(exit)) => return Ok(ContainerCondition::Exited(exit)),
         Ok(None) => false,
         Err(error) => {
@@ -129,23 +129,24 @@ pub fn determine_condition(
         }
     };
     if has_shim {
-        return Ok(ContainerCondition::Supervised);
+        return Ok(ContainerCondition::ShimAlive);
     }
-    let record: Option<StateRecord> = read_json(&dir.state()).unwrap_or_else(|error| {
+    let record: Option<StateRecord> = read_json(&dir.state_path()).unwrap_or_else(|error| {
         tracing::warn!(%id, %error, "the state record is damaged");
         None
     });
     let init_id = process.map(|process| &process.id).or(record.as_ref().map(|record| &record.init));
     if record.is_some() && init_id.is_some_and(|init| init.is_alive()) {
-        return Ok(ContainerCondition::Orphaned);
+        return Ok(ContainerCondition::RunningWithoutShim);
     }
     // The container is dead, or there is not enough information to adopt it.
     let current_boot = boot_id()
         .map_err(io_error("read", std::path::Path::new("/proc/sys/kernel/random/boot_id")))?;
     let rebooted = match init_id {
         Some(init) => init.boot_id != current_boot,
-        // A power failure may have lost the state file. Sockets are in memory, so a socket that is missing although the
-        // shim never wrote an exit file indicates a reboot.
+        // A power failure may have lost the state file, and with it the boot ID. Use the control socket instead: it is
+        // on an in-memory file system, and a shim removes it only after the container's exit. If both the socket and
+        // the exit file are missing, the host has rebooted.
         None => !has_exit_file && !inner.socket_path(id).exists(),
     };
     let (code, signal) =
@@ -158,7 +159,7 @@ pub fn determine_condition(
         source: if rebooted { ExitSource::Reboot } else { ExitSource::ShimLost },
     };
     launch::kill_and_remove_cgroup(inner, id)?;
-    write_json(&dir.exit(), &exit, true).map_err(io_error("write", &dir.exit()))?;
+    write_json(&dir.exit_path(), &exit, true).map_err(io_error("write", &dir.exit_path()))?;
     Ok(ContainerCondition::Exited(exit))
 }
 

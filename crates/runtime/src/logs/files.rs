@@ -25,13 +25,13 @@ pub struct LogFiles(ContainerDir);
 
 /// Metadata of the current log file, used to detect changes. It changes with every write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogFileStamp {
+pub struct LogFileFingerprint {
     inode: u64,
     length: u64,
     modified: (i64, i64),
 }
 
-impl LogFileStamp {
+impl LogFileFingerprint {
     /// Returns whether nothing has been written to the current file.
     pub fn is_file_empty(&self) -> bool {
         self.length == 0
@@ -49,7 +49,7 @@ pub struct LogFilePosition {
     offset: u64,
 }
 
-/// Reads a log up to its length at the time of opening, or of the last [`LogFileReader::catch_up`].
+/// Reads a log up to its length at the time of opening, or of the last [`LogFileReader::refresh_length`].
 pub struct LogFileReader {
     dir: ContainerDir,
     /// The file that is being read, followed by all newer files.
@@ -70,24 +70,24 @@ impl LogFiles {
         Self(ContainerDir::new(dir))
     }
 
-    /// Returns the stamp of the current log file, or `None` if that file does not exist.
-    pub fn stamp(&self) -> Option<LogFileStamp> {
-        let file = fs::metadata(self.0.log(0)).ok()?;
+    /// Returns the fingerprint of the current log file, or `None` if that file does not exist.
+    pub fn fingerprint(&self) -> Option<LogFileFingerprint> {
+        let file = fs::metadata(self.0.log_path(0)).ok()?;
         let modified = (file.mtime(), file.mtime_nsec());
-        Some(LogFileStamp { inode: file.ino(), length: file.len(), modified })
+        Some(LogFileFingerprint { inode: file.ino(), length: file.len(), modified })
     }
 
     /// Opens a reader that starts at the oldest record.
     pub fn open(&self) -> io::Result<LogFileReader> {
         let mut reader = LogFileReader { dir: self.0.clone(), files: VecDeque::new(), offset: 0 };
-        reader.catch_up()?;
+        reader.refresh_length()?;
         Ok(reader)
     }
 }
 
 impl LogFileReader {
     /// Extends the reader to the data written since the last call. Returns whether there is new data.
-    pub fn catch_up(&mut self) -> io::Result<bool> {
+    pub fn refresh_length(&mut self) -> io::Result<bool> {
         let before = self.remaining_bytes();
         let newer = newer_files(&self.dir, self.files.back().map(|last| last.inode))?;
         // Read the length after listing the newer files: if there are any, this file has reached its final length.
@@ -253,7 +253,7 @@ fn newer_files(dir: &ContainerDir, known_inode: Option<u64>) -> io::Result<Vec<O
         let Some(newest) = files.first() else { break };
         // If a complete rotation happened during the listing, the order is unreliable, so retry. While `log` is
         // missing, `log.1` is the newest file.
-        let current = fs::metadata(dir.log(0)).or_else(|_| fs::metadata(dir.log(1)));
+        let current = fs::metadata(dir.log_path(0)).or_else(|_| fs::metadata(dir.log_path(1)));
         if current.is_ok_and(|current| current.ino() == newest.inode) {
             break;
         }
@@ -262,13 +262,13 @@ fn newer_files(dir: &ContainerDir, known_inode: Option<u64>) -> io::Result<Vec<O
     Ok(files)
 }
 
-/// Opens the files from newest to oldest. A rotation renames them in the opposite order, so this scan may see one file
-/// twice and find one name missing, but it never misses a file.
+/// Opens the files from newest to oldest. A concurrent rotation renames them from oldest to newest, so the two cross
+/// once: this scan may see one file twice and find one name missing, but it never misses a file.
 fn open_newest_first(dir: &ContainerDir, known_inode: Option<u64>) -> io::Result<Vec<OpenFile>> {
     let mut files: Vec<OpenFile> = Vec::new();
     let mut was_missing = false;
-    for age in 0.. {
-        let file = OpenFile::open(&dir.log(age))?;
+    for rotation_index in 0.. {
+        let file = OpenFile::open(&dir.log_path(rotation_index))?;
         let is_missing = file.is_none();
         match file {
             None if was_missing => break,

@@ -9,8 +9,9 @@ use crate::spec::{RuntimeOptions, capabilities};
 const DEFAULT_PROFILE: &str = "cluster-container";
 const LOADED_PROFILES_PATH: &str = "/sys/kernel/security/apparmor/profiles";
 
-/// Returns the requested profile, or otherwise the default profile if it is loaded. The default profile prevents the
-/// profiles of host binaries from attaching to container binaries that have the same paths.
+/// Returns the requested profile, or otherwise the default profile if it is loaded. AppArmor attaches profiles by path,
+/// so without the default profile, a binary in the container would get the profile of the host's binary at the same
+/// path.
 pub fn select_profile(options: &RuntimeOptions) -> Option<String> {
     if let Some(pid) = options.beside {
         // A toolbox needs the profile of its target container in order to inspect that container's processes.
@@ -29,9 +30,9 @@ pub fn select_profile(options: &RuntimeOptions) -> Option<String> {
     }
 }
 
-/// Returns whether a container with these options and this profile could reach the node's files by tracing a toolbox. A
-/// toolbox joins the container's PID namespace before it has left the node's root directory. A privileged container has
-/// that access anyway.
+/// Returns whether a container with these options and this profile could reach the node's files by ptracing a toolbox.
+/// This is possible because a toolbox joins the container's PID namespace while it still has the node's root directory.
+/// Returns false for a privileged container, which has that access anyway.
 pub fn can_trace_toolbox(options: &RuntimeOptions, profile: Option<&str>) -> bool {
     profile.is_none()
         && !options.privileged

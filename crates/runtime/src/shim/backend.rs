@@ -50,9 +50,9 @@ pub struct ContainerHandle {
     /// The backend that runs the container.
     pub backend: OciBackend,
     /// The ID under which the backend knows the container.
-    pub runtime_id: String,
+    pub oci_container_id: String,
     /// Absolute cgroup path.
-    pub cgroup: PathBuf,
+    pub cgroup_path: PathBuf,
     /// The host's cgroup hierarchies and their features.
     pub hierarchies: CgroupHierarchies,
     /// Socket on which the backend sends the terminal, if the container has one.
@@ -93,8 +93,9 @@ impl ContainerHandle {
             [stdio.stdin.as_raw_fd(), stdio.stdout.as_raw_fd(), stdio.stderr.as_raw_fd()];
         match self.backend {
             OciBackend::Libcontainer => helper::run(&keep_fds, || {
-                let (confinement, devices) = self.prepare(root, &stdio)?;
-                let pid = youki::create(&self.dir, &self.runtime_id, stdio, confinement, console)?;
+                let (confinement, devices) = self.prepare_bundle(root, &stdio)?;
+                let pid =
+                    youki::create(&self.dir, &self.oci_container_id, stdio, confinement, console)?;
                 self.attach_device_filter(&devices).context("limit the container's devices")?;
                 // `beside` is set if the container joins the namespaces of another container.
                 if self.spec.netns.is_none() && self.spec.options.beside.is_none() {
@@ -103,8 +104,8 @@ impl ContainerHandle {
                 Ok(pid)
             }),
             OciBackend::Runc => {
-                helper::run(&keep_fds, || self.prepare(root, &stdio).map(drop))?;
-                runc::create(&self.dir, &self.runtime_id, stdio, console)
+                helper::run(&keep_fds, || self.prepare_bundle(root, &stdio).map(drop))?;
+                runc::create(&self.dir, &self.oci_container_id, stdio, console)
             }
         }
     }
@@ -113,9 +114,9 @@ impl ContainerHandle {
     pub fn start(&self) -> Result<(), ShimError> {
         match self.backend {
             OciBackend::Libcontainer => {
-                helper::run(&[], || youki::start(&self.dir, &self.runtime_id))
+                helper::run(&[], || youki::start(&self.dir, &self.oci_container_id))
             }
-            OciBackend::Runc => runc::start(&self.dir, &self.runtime_id),
+            OciBackend::Runc => runc::start(&self.dir, &self.oci_container_id),
         }
     }
 
@@ -143,11 +144,11 @@ impl ContainerHandle {
                 // `kept` requests a reaper process.
                 let role =
                     if request.kept { ProcessRole::ExecWithReaper } else { ProcessRole::Exec };
-                let cgroup = self.hierarchies.cgroup(&self.cgroup);
+                let cgroup = self.hierarchies.cgroup(&self.cgroup_path);
                 let ulimits = &self.spec.options.ulimits;
                 let launcher = ExecLauncher { init, cgroup: &cgroup, procs_file, ulimits };
                 let executor = ConfiningExecutor::new(confinement, role);
-                launcher.start(&spec, ExecStreams { stdio, console }, &executor)
+                launcher.start(&spec, ExecStreams { stdio, console_socket: console }, &executor)
             }),
             OciBackend::Runc => {
                 let path = self.dir.join("exec.json");
@@ -156,8 +157,8 @@ impl ContainerHandle {
                     write_json(&path, &process, false).context("write the process file")
                 });
                 let started = written.and_then(|()| {
-                    let streams = ExecStreams { stdio, console };
-                    runc::exec(&self.dir, &self.runtime_id, &path, streams, exec_cgroup)
+                    let streams = ExecStreams { stdio, console_socket: console };
+                    runc::exec(&self.dir, &self.oci_container_id, &path, streams, exec_cgroup)
                 });
                 let _ = fs::remove_file(&path);
                 started
@@ -168,7 +169,8 @@ impl ContainerHandle {
     fn create_volumes(&self, root_path: &Path) -> Result<(), ShimError> {
         let root = open_root(root_path)?;
         let Ok(identity) = root.resolve_user(self.effective_user(None), &[]) else {
-            // `prepare` is about to reject this user. Do not create volumes with the wrong owner in the meantime.
+            // `prepare_bundle` is about to reject this user. Do not create volumes with the wrong owner in the
+            // meantime.
             return Ok(());
         };
         for mount in self.mounts() {
@@ -177,7 +179,7 @@ impl ContainerHandle {
                 copy_files: !no_copy,
                 // Volumes declared by the image are removed with the container, so they need no sync.
                 durable: !host_path.starts_with(self.dir.path()),
-                owner: (identity.uid, identity.gid),
+                default_owner: (identity.uid, identity.gid),
                 force_owner: no_copy && self.spec.user.is_some(),
             };
             volume::create(&host_path, &target, &root, options)
@@ -212,7 +214,7 @@ impl ContainerHandle {
 
     /// Performs the steps that need the mounted root: resolves the user, creates the working directory and writes the
     /// OCI spec. Returns the confinement and the spec's device cgroup rules.
-    fn prepare(
+    fn prepare_bundle(
         &self,
         root_path: &Path,
         stdio: &StdioFds,
@@ -253,8 +255,8 @@ impl ContainerHandle {
         let has_custom_dev = is_libcontainer && mount_targets::stage_custom_dev(&mut mounts);
         chown_stdio(stdio, identity.uid)?;
         let template =
-            OciTemplate { devices: &devices, ..self.template(&identity, root_path, &mounts) };
-        let mut config = template.config();
+            OciTemplate { devices: &devices, ..self.oci_template(&identity, root_path, &mounts) };
+        let mut config = template.to_config_json();
         write_json(&self.dir.join("config.json"), &config, false).context("write the OCI spec")?;
         let rules = config["linux"]["resources"]["devices"].take();
         Ok((ProcessConfinement { has_custom_dev, ..template.confinement()? }, rules))
@@ -267,7 +269,7 @@ impl ContainerHandle {
             return Ok(());
         }
         let rules: Vec<LinuxDeviceCgroup> = Vec::deserialize(rules)?;
-        match self.hierarchies.cgroup(&self.cgroup).membership_dir() {
+        match self.hierarchies.cgroup(&self.cgroup_path).membership_dir() {
             Some((_, dir)) => filter::attach(&dir, &rules),
             None => Err(io::Error::new(io::ErrorKind::NotFound, "its cgroup does not exist")),
         }
@@ -297,7 +299,7 @@ impl ContainerHandle {
                 dir.display()
             )));
         }
-        let template = self.template(&identity, &root_path, &[]);
+        let template = self.oci_template(&identity, &root_path, &[]);
         Ok((template.exec_process(request, terminal), template.confinement()?))
     }
 
@@ -317,7 +319,7 @@ impl ContainerHandle {
         self.spec.all_mounts(&self.dir.join("vol"))
     }
 
-    fn template<'a>(
+    fn oci_template<'a>(
         &'a self,
         identity: &'a UserIdentity,
         root: &'a Path,
@@ -329,7 +331,7 @@ impl ContainerHandle {
             devices: &NO_DEVICES,
             identity,
             root,
-            cgroup: &self.cgroup,
+            cgroup: &self.cgroup_path,
             backend: self.backend,
             hierarchies: &self.hierarchies,
             enforces_device_rules: !self.hierarchies.is_unified() || filter::is_supported(),
@@ -337,8 +339,9 @@ impl ContainerHandle {
     }
 }
 
-/// Makes the container's user the owner of the standard streams, because the container opens `/dev/stdout` through
-/// `/proc`. Devices such as `/dev/null` belong to the host and are skipped.
+/// Makes the container's user the owner of the standard streams. Opening `/dev/stdout` reopens the stream through
+/// `/proc`, which checks permissions, so it would fail for a non-root user. Devices such as `/dev/null` belong to the
+/// host and are skipped.
 fn chown_stdio(stdio: &StdioFds, uid: u32) -> Result<(), ShimError> {
     for stream in [&stdio.stdin, &stdio.stdout, &stdio.stderr] {
         let result = fstat(stream).and_then(|stat| {

@@ -76,13 +76,14 @@ struct CdiHook {
     timeout: Option<i64>,
 }
 
-/// Adds the container edits of the named devices to `devices`, for a container that runs as `user`. Later directories
-/// override earlier ones. An unreadable file makes only its own devices unavailable.
+/// Adds the device nodes, mounts, variables and hooks (CDI's *container edits*) of the named devices to `devices`, for
+/// a container that runs as `uid_gid`. Later directories override earlier ones. An unreadable file makes only its own
+/// devices unavailable.
 pub fn add_devices(
     devices: &mut ContainerDevices,
     names: &[&str],
     dirs: &[PathBuf],
-    user: (u32, u32),
+    uid_gid: (u32, u32),
 ) -> Result<(), ShimError> {
     let (mut specs, mut read_errors) = (Vec::new(), String::new());
     for path in spec_files(dirs) {
@@ -116,9 +117,9 @@ pub fn add_devices(
         // Edits that all devices of a file share are applied only once.
         if !applied_files.contains(file_index) {
             applied_files.push(*file_index);
-            common_edits.apply_to(devices, user)?;
+            common_edits.apply_to(devices, uid_gid)?;
         }
-        device_edits.apply_to(devices, user)?;
+        device_edits.apply_to(devices, uid_gid)?;
     }
     Ok(())
 }
@@ -170,7 +171,11 @@ fn read_spec(path: &Path) -> io::Result<CdiSpec> {
 impl CdiContainerEdits {
     /// Applies the edits to `devices`. Omitted fields get the defaults of the CDI reference library: the container's
     /// user owns the device and may read and write it.
-    fn apply_to(&self, devices: &mut ContainerDevices, user: (u32, u32)) -> Result<(), ShimError> {
+    fn apply_to(
+        &self,
+        devices: &mut ContainerDevices,
+        uid_gid: (u32, u32),
+    ) -> Result<(), ShimError> {
         for device in &self.device_nodes {
             let source = device.host_path.as_ref().unwrap_or(&device.path);
             let access = match device.permissions.as_deref().unwrap_or_default() {
@@ -184,7 +189,7 @@ impl CdiContainerEdits {
                 ShimError::Refused(format!("{} is not a device", source.display()))
             })?;
             node.mode = device.file_mode.unwrap_or(0o666) & 0o7777;
-            node.owner = (device.uid.unwrap_or(user.0), device.gid.unwrap_or(user.1));
+            node.owner = (device.uid.unwrap_or(uid_gid.0), device.gid.unwrap_or(uid_gid.1));
             devices.nodes.push(node);
         }
         devices.env.extend(self.env.iter().cloned());

@@ -13,16 +13,16 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use super::error::ShimError;
 use crate::spec::Mount;
 
-/// Bind-mounts each source that is listed in `checked` below `pin_dir`, and rewrites its mount to use that path. The
-/// pinned mounts are visible only in this process's mount namespace. [`unpin_sources`] removes them.
+/// Pins each source in `validated_sources`: bind-mounts it below `pin_dir`, and rewrites the container's mount to use
+/// that path. The pinned mounts are visible only in this process's mount namespace. [`unpin_sources`] removes them.
 pub fn pin_sources(
     mounts: &mut [Mount],
-    checked: &[PathBuf],
+    validated_sources: &[PathBuf],
     pin_dir: &Path,
 ) -> Result<(), ShimError> {
     for (index, bind) in mounts.iter_mut().enumerate() {
         let Mount::Bind { source, target, .. } = bind else { continue };
-        if !checked.contains(source) {
+        if !validated_sources.contains(source) {
             continue;
         }
         let pin_path = pin_dir.join(index.to_string());

@@ -116,7 +116,8 @@ fn run_copy(copy: &CopyFiles) -> Result<(), ShimError> {
                 PathKind::File => "file",
                 PathKind::Missing => "nothing",
             };
-            // The symlink target goes to stderr, which older releases that expect only the kind do not read.
+            // Print the symlink target on stderr, because older releases expect only the kind on stdout and ignore
+            // stderr.
             if kind != "folder" && link_target != *path {
                 let _ = io::stderr().write_all(link_target.as_os_str().as_bytes());
             }
@@ -133,8 +134,8 @@ fn run_copy(copy: &CopyFiles) -> Result<(), ShimError> {
         }
     };
     let skipped = result.map_err(|error| match std::error::Error::source(&error) {
-        Some(cause) => ShimError::Reported(format!("{error}: {cause}")),
-        None => ShimError::reported(&error),
+        Some(cause) => ShimError::Forwarded(format!("{error}: {cause}")),
+        None => ShimError::forwarded(&error),
     })?;
     if skipped > 0 {
         let _ = writeln!(io::stderr(), "{}", skipped_files_notice(skipped));

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::error::{ErrorContext as _, ShimError};
 use crate::shim::cdi;
 
-/// Entries of `/dev` that each container has its own instance of. They are never taken from the host.
+/// Entries of `/dev` that are created separately for each container, and are therefore never copied from the host.
 const PER_CONTAINER_ENTRIES: [&str; 6] = ["console", "fd", "mqueue", "ptmx", "pts", "shm"];
 /// Maximum number of device nodes. A larger number indicates a mistake.
 const MAX_DEVICE_NODES: usize = 4096;
@@ -113,14 +113,14 @@ impl DeviceNode {
         }))
     }
 
-    fn kind(&self) -> &'static str {
+    fn oci_type(&self) -> &'static str {
         if self.is_block { "b" } else { "c" }
     }
 
     /// Returns the node's entry for `linux.devices` in the OCI spec.
     pub fn to_oci_device(&self) -> Value {
         json!({
-            "path": self.path, "type": self.kind(), "major": self.major_minor.0, "minor": self.major_minor.1,
+            "path": self.path, "type": self.oci_type(), "major": self.major_minor.0, "minor": self.major_minor.1,
             "fileMode": self.mode, "uid": self.owner.0, "gid": self.owner.1,
         })
     }
@@ -128,7 +128,7 @@ impl DeviceNode {
     /// Returns the device cgroup rule that allows the container to use the node.
     pub fn to_cgroup_rule(&self) -> Value {
         json!({
-            "allow": true, "type": self.kind(), "major": self.major_minor.0, "minor": self.major_minor.1,
+            "allow": true, "type": self.oci_type(), "major": self.major_minor.0, "minor": self.major_minor.1,
             "access": self.access,
         })
     }
@@ -139,11 +139,11 @@ fn resolve_path_spec(text: &str) -> Result<Vec<DeviceNode>, ShimError> {
     let source = Path::new(parts.next().unwrap_or_default());
     let (target, access) = match (parts.next(), parts.next()) {
         // `PATH:r` is the short form of `PATH:PATH:r`.
-        (Some(access), None) if is_access(access) => (None, access),
+        (Some(access), None) if is_access_mode(access) => (None, access),
         (target, access) => (target.filter(|path| !path.is_empty()), access.unwrap_or("rwm")),
     };
     let target = Path::new(target.unwrap_or_else(|| source.to_str().unwrap_or_default()));
-    if parts.next().is_some() || !is_access(access) {
+    if parts.next().is_some() || !is_access_mode(access) {
         return Err(ShimError::Refused(format!("device `{text}`: write PATH[:PATH_INSIDE[:rwm]]")));
     }
     if !target.starts_with("/dev") {
@@ -170,7 +170,7 @@ fn resolve_path_spec(text: &str) -> Result<Vec<DeviceNode>, ShimError> {
     }
 }
 
-fn is_access(text: &str) -> bool {
+fn is_access_mode(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| matches!(c, 'r' | 'w' | 'm'))
 }
 

@@ -13,7 +13,7 @@ pub enum ShimError {
     Refused(String),
     /// An error message passed on from a forked process, runc or a library.
     #[error("{0}")]
-    Reported(String),
+    Forwarded(String),
 }
 
 impl ShimError {
@@ -21,8 +21,8 @@ impl ShimError {
         Self::Refused(reason.into())
     }
 
-    pub fn reported(error: impl Display) -> Self {
-        Self::Reported(error.to_string())
+    pub fn forwarded(error: impl Display) -> Self {
+        Self::Forwarded(error.to_string())
     }
 }
 

@@ -18,7 +18,8 @@ use crate::sys;
 
 /// Prefix of the names of exec cgroups.
 pub const NAME_PREFIX: &str = "exec-";
-/// Killed processes exit within microseconds. The number of rounds and the interval bound how long the shim waits.
+/// Maximum number of kill attempts. With `KILL_INTERVAL`, it bounds how long the shim blocks. Killed processes normally
+/// exit within microseconds.
 const MAX_KILL_ROUNDS: u32 = 100;
 const KILL_INTERVAL: Duration = Duration::from_millis(1);
 const KILL_INTERVAL_MS: u8 = 1;
@@ -55,7 +56,7 @@ impl ExecCgroup {
 
     /// Returns the argument for `runc exec --cgroup`: the name relative to the container's cgroup, prefixed with the
     /// controller on cgroup v1.
-    pub fn runc_name(&self) -> String {
+    pub fn runc_cgroup_arg(&self) -> String {
         let name = self.dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
         match &self.controller {
             Some(controller) => format!("{controller}:{name}"),
@@ -68,7 +69,7 @@ impl ExecCgroup {
         OpenOptions::new().write(true).open(self.dir.join("cgroup.procs"))
     }
 
-    fn members(&self) -> Vec<u32> {
+    fn member_pids(&self) -> Vec<u32> {
         let text = fs::read_to_string(self.dir.join("cgroup.procs")).unwrap_or_default();
         text.lines().filter_map(|line| line.parse().ok()).collect()
     }
@@ -78,7 +79,7 @@ impl ExecCgroup {
     /// Kills all members except the reaper, which reaps them and then exits by itself.
     pub fn kill_all_except(&self, reaper_pid: u32, reaper_pidfd: BorrowedFd<'_>) {
         for _ in 0..MAX_KILL_ROUNDS {
-            kill(self.members().into_iter().filter(|pid| *pid != reaper_pid));
+            kill(self.member_pids().into_iter().filter(|pid| *pid != reaper_pid));
             let mut poll_fds = [PollFd::new(reaper_pidfd, PollFlags::POLLIN)];
             if !matches!(poll(&mut poll_fds, KILL_INTERVAL_MS), Ok(0)) {
                 return;
@@ -99,7 +100,7 @@ fn kill(members: impl Iterator<Item = u32>) {
 impl Drop for ExecCgroup {
     fn drop(&mut self) {
         for _ in 0..MAX_KILL_ROUNDS {
-            let members = self.members();
+            let members = self.member_pids();
             kill(members.iter().copied());
             // A cgroup that stays busy is removed later, together with the container's cgroup.
             if members.is_empty() && fs::remove_dir(&self.dir).is_ok() {

@@ -17,9 +17,9 @@ const HEADER_BYTES: usize = 256;
 const MAX_PATH_BYTES: usize = 4096;
 const PT_INTERP: u64 = 3;
 
-/// Checks that the current user can run the executable at `path`. `bounding` lists the capabilities that the process
-/// may gain, or is `None` if file capabilities have no effect.
-pub fn check(path: &Path, bounding: Option<&[&str]>) -> Result<(), ShimError> {
+/// Checks that the current user can run the executable at `path`. `bounding_set` lists the capabilities that the
+/// process may gain, or is `None` if file capabilities have no effect.
+pub fn check(path: &Path, bounding_set: Option<&[&str]>) -> Result<(), ShimError> {
     let name = path.display();
     // The user may have execute but not read permission. In that case the kernel's own error has to suffice.
     let Ok(mut file) = File::open(path) else { return Ok(()) };
@@ -43,10 +43,10 @@ pub fn check(path: &Path, bounding: Option<&[&str]>) -> Result<(), ShimError> {
             "`{name}` needs {interpreter}, {INTERPRETER_MISSING}"
         )));
     }
-    let Some(bounding) = bounding else { return Ok(()) };
+    let Some(bounding_set) = bounding_set else { return Ok(()) };
     let missing: Vec<&str> = required_capabilities(path)
         .into_iter()
-        .filter(|name| !bounding.contains(name))
+        .filter(|name| !bounding_set.contains(name))
         .filter_map(|name| name.strip_prefix("CAP_"))
         .collect();
     match missing.as_slice() {

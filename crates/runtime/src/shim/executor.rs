@@ -49,15 +49,15 @@ pub enum ProcessRole {
 #[derive(Clone)]
 pub struct ProcessConfinement {
     /// The seccomp filter, or `None` to allow all system calls.
-    pub filter: Option<SeccompFilter>,
+    pub seccomp_filter: Option<SeccompFilter>,
     /// The capability sets that the process keeps.
     pub capabilities: LinuxCapabilities,
     /// Capabilities that executables may gain from file capabilities, or `None` if `no_new_privs` is set.
-    pub bounding: Option<Vec<&'static str>>,
+    pub bounding_set: Option<Vec<&'static str>>,
     /// Whether the built-in init runs as PID 1 and supervises the command.
-    pub init: bool,
+    pub uses_init: bool,
     /// Whether the container waits for an exec to run its command.
-    pub attached: bool,
+    pub waits_for_attach: bool,
     /// Whether the executable may still be missing at creation, because files are added before the start.
     pub command_added_later: bool,
     /// Whether the caller mounts its own `/dev`, which must be moved from its staging path into place.
@@ -84,7 +84,7 @@ impl ConfiningExecutor {
     /// Blocks all signals in the built-in init, so that they stay pending until it waits for them. Otherwise the kernel
     /// would discard signals that PID 1 receives before then, and a stop request would be lost.
     fn block_signals(&self) -> Result<(), ShimError> {
-        let uses_builtin_init = self.confinement.init || self.confinement.attached;
+        let uses_builtin_init = self.confinement.uses_init || self.confinement.waits_for_attach;
         if self.role != ProcessRole::Init || !uses_builtin_init {
             return Ok(());
         }
@@ -94,8 +94,9 @@ impl ConfiningExecutor {
     /// Stops later host mounts from propagating into the container: a disk mounted below a bind source would otherwise
     /// appear there, writable. Also moves the caller's `/dev` into place.
     ///
-    /// libcontainer ignores the propagation options of individual mounts. If it made everything private before
-    /// mounting, it would keep alive mounts that the host unmounts in the meantime.
+    /// This is done here because libcontainer ignores the propagation options of individual mounts. It can only make
+    /// all mounts private before it mounts anything, and that would keep alive mounts that the host unmounts in the
+    /// meantime.
     fn make_mounts_private(&self) -> Result<(), ShimError> {
         if self.role != ProcessRole::Init {
             return Ok(());
@@ -120,7 +121,7 @@ impl ConfiningExecutor {
     }
 
     fn confine(&self) -> Result<(), ShimError> {
-        if let Some(filter) = &self.confinement.filter {
+        if let Some(filter) = &self.confinement.seccomp_filter {
             filter.install().context("install the system call filter")?;
         }
         drop_privileges(&self.confinement.capabilities, create_syscall().as_ref())
@@ -139,7 +140,7 @@ impl Executor for ConfiningExecutor {
             Err(reason) => return Err(ExecutorError::Other(reason.to_string())),
         };
         // Never execute the command if the seccomp filter is not installed.
-        if self.confinement.filter.is_some() && !sys::has_seccomp_filter() {
+        if self.confinement.seccomp_filter.is_some() && !sys::has_seccomp_filter() {
             return Err(ExecutorError::Other("the system call filter is missing".to_owned()));
         }
         let environment = with_secrets(std::env::vars_os(), &self.confinement.secret_env);
@@ -161,12 +162,12 @@ impl Executor for ConfiningExecutor {
             let Err(reason) = reaper::supervise(profile, execute_or_log);
             return Err(ExecutorError::Other(format!("supervise the command: {reason}")));
         }
-        if self.confinement.attached {
+        if self.confinement.waits_for_attach {
             let Err(reason) = init::wait_for_exec(profile);
             let _ = writeln!(io::stderr(), "cannot wait for a client to attach: {reason}");
             std::process::exit(EXIT_CANNOT_EXECUTE);
         }
-        if self.confinement.init {
+        if self.confinement.uses_init {
             let Err(reason) = init::supervise(profile, execute_or_log);
             let _ = writeln!(io::stderr(), "cannot supervise the command: {reason}");
             std::process::exit(EXIT_CANNOT_EXECUTE);
@@ -196,7 +197,7 @@ impl Executor for ConfiningExecutor {
                     Err(reason) => Err(reason),
                     Ok((program, _)) => {
                         let path = Path::new(std::ffi::OsStr::from_bytes(program.as_bytes()));
-                        executable::check(path, self.confinement.bounding.as_deref())
+                        executable::check(path, self.confinement.bounding_set.as_deref())
                     }
                 }
             });
@@ -254,7 +255,8 @@ fn resolve_command(spec: &Spec) -> Result<(CString, Vec<CString>), ShimError> {
     let variables = process.env().iter().flatten();
     let path =
         variables.filter_map(|entry| entry.strip_prefix("PATH=")).next_back().unwrap_or_default();
-    let existing: Vec<PathBuf> = candidates(program, path).filter(|path| is_file(path)).collect();
+    let existing: Vec<PathBuf> =
+        candidate_paths(program, path).filter(|path| is_file(path)).collect();
     if existing.is_empty() {
         return Err(ShimError::Refused(format!("`{program}` {NOT_IN_IMAGE}")));
     }
@@ -271,7 +273,7 @@ fn resolve_command(spec: &Spec) -> Result<(CString, Vec<CString>), ShimError> {
     Ok((to_cstring(path.as_os_str().as_bytes())?, args))
 }
 
-fn candidates(program: &str, path: &str) -> impl Iterator<Item = PathBuf> {
+fn candidate_paths(program: &str, path: &str) -> impl Iterator<Item = PathBuf> {
     // A name with a slash is an absolute path or is relative to the working directory, so `PATH` is not searched.
     let dirs = if program.contains('/') { "" } else { path };
     dirs.split(':').map(move |dir| Path::new(dir).join(program))

@@ -73,32 +73,33 @@ impl ContainerDir {
     }
 
     /// Returns the path of the caller's spec.
-    pub fn spec(&self) -> PathBuf {
+    pub fn spec_path(&self) -> PathBuf {
         self.join("spec.json")
     }
 
     /// Returns the path of the [`StateRecord`].
-    pub fn state(&self) -> PathBuf {
+    pub fn state_path(&self) -> PathBuf {
         self.join("state.json")
     }
 
     /// Returns the path of the exit record.
-    pub fn exit(&self) -> PathBuf {
+    pub fn exit_path(&self) -> PathBuf {
         self.join("exit.json")
     }
 
     /// Returns the path of the file that the running shim locks.
-    pub fn lock(&self) -> PathBuf {
+    pub fn lock_path(&self) -> PathBuf {
         self.join("lock")
     }
 
     /// Returns the path of the file that identifies the current shim start.
-    pub fn attempt(&self) -> PathBuf {
+    pub fn attempt_path(&self) -> PathBuf {
         self.join("attempt")
     }
 
-    /// Returns the path of the current log file if `age` is 0, and otherwise of the rotated file with that number.
-    pub fn log(&self, age: u32) -> PathBuf {
+    /// Returns the path of a log file. `age` is the rotation index: 0 for the current file `log`, 1 for `log.1`, and so
+    /// on.
+    pub fn log_path(&self, age: u32) -> PathBuf {
         if age == 0 { self.join("log") } else { self.join(&format!("log.{age}")) }
     }
 }

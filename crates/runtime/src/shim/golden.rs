@@ -20,7 +20,7 @@ use crate::spec::{
 };
 use crate::status::{ContainerExit, ContainerState, ExitSource};
 
-fn exit() -> ContainerExit {
+fn sample_exit() -> ContainerExit {
     let source = ExitSource::Replayed;
     ContainerExit { code: Some(3), signal: None, oom: true, at_unix_ms: 1_800_000_000_000, source }
 }
@@ -107,7 +107,7 @@ fn spec_with_options() -> ContainerSpec {
     spec
 }
 
-fn record() -> StateRecord {
+fn sample_state_record() -> StateRecord {
     StateRecord {
         init: ProcessId { pid: 41, starttime: 1234, boot_id: "boot".into() },
         shim_pid: 40,
@@ -119,7 +119,7 @@ fn record() -> StateRecord {
     }
 }
 
-fn exec() -> ExecRequest {
+fn sample_exec_request() -> ExecRequest {
     ExecRequest {
         args: vec!["ls".into(), "-l".into()],
         env: vec![("A".into(), "1".into())],
@@ -146,18 +146,21 @@ fn cases() -> Vec<GoldenCase> {
     vec![
         case("spec.json", &spec()),
         case("spec-options.json", &spec_with_options()),
-        case("state.json", &record()),
-        case("exit.json", &exit()),
+        case("state.json", &sample_state_record()),
+        case("exit.json", &sample_exit()),
         case("request-start", &ShimRequest::Start),
         case("request-kill", &ShimRequest::Kill(Signal::TERM)),
         case("request-state", &ShimRequest::State),
         case("request-wait", &ShimRequest::Wait),
-        case("request-exec", &ShimRequest::Exec(exec())),
-        case("request-exec-kept", &ShimRequest::Exec(ExecRequest { kept: true, ..exec() })),
+        case("request-exec", &ShimRequest::Exec(sample_exec_request())),
+        case(
+            "request-exec-kept",
+            &ShimRequest::Exec(ExecRequest { kept: true, ..sample_exec_request() }),
+        ),
         case(
             "request-exec-in-terminal",
             &ShimRequest::ExecInTerminal(
-                exec(),
+                sample_exec_request(),
                 TerminalRequest {
                     console: "/run/c.t1".into(),
                     size: TerminalSize { rows: 24, columns: 80 },
@@ -183,13 +186,13 @@ fn cases() -> Vec<GoldenCase> {
         case(
             "reply-state",
             &ShimReply::State {
-                state: ContainerState::Exited(exit()),
+                state: ContainerState::Exited(sample_exit()),
                 pid: 41,
                 created_unix_ms: 5,
                 started_unix_ms: None,
             },
         ),
-        case("reply-exited", &ShimReply::Exited(exit())),
+        case("reply-exited", &ShimReply::Exited(sample_exit())),
         case("reply-exec-exited", &ShimReply::ExecExited { code: None, signal: Some(9) }),
         case("reply-wrong-state", &ShimReply::WrongState(ContainerState::Running)),
         case("reply-failed", &ShimReply::Failed("no such program".into())),

@@ -20,7 +20,8 @@ use crate::cgroup::Cgroup;
 use crate::lease::Lease;
 use crate::sys;
 
-/// Interval at which a killed container is thawed until it exits. A freeze may still have been in progress.
+/// Interval at which a killed container is thawed until it exits. A frozen process cannot exit on cgroup v1, and a
+/// freeze that was still in progress may undo the first thaw.
 const THAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A guard process: a child of the shim that has not been reaped yet.
@@ -33,10 +34,10 @@ impl GuardProcess {
     /// namespace, including execs and containers that joined it.
     pub fn spawn_for_lease(
         lease: &Lease,
-        init: BorrowedFd<'_>,
+        init_pidfd: BorrowedFd<'_>,
         cgroup: &Cgroup,
     ) -> io::Result<Self> {
-        Self::fork(init, |sleeper| {
+        Self::fork(init_pidfd, |sleeper| {
             while let Some(delay) = lease.next_check_delay() {
                 match sleeper.sleep(delay) {
                     Ok(WakeReason::Timeout) => {}
@@ -45,7 +46,7 @@ impl GuardProcess {
                     Err(_) => break,
                 }
             }
-            let _ = sys::pidfd_send_signal(init, 9);
+            let _ = sys::pidfd_send_signal(init_pidfd, 9);
             cgroup.thaw_after_kill();
             while sleeper.sleep(THAW_INTERVAL) == Ok(WakeReason::Timeout) {
                 cgroup.thaw_after_kill();
@@ -56,20 +57,20 @@ impl GuardProcess {
     /// Spawns a guard that thaws the container at `deadline`.
     pub fn spawn_for_freeze(
         deadline: Instant,
-        init: BorrowedFd<'_>,
+        init_pidfd: BorrowedFd<'_>,
         cgroup: &Cgroup,
     ) -> io::Result<Self> {
-        Self::fork(init, |sleeper| {
+        Self::fork(init_pidfd, |sleeper| {
             let _ = sleeper.sleep(deadline.saturating_duration_since(Instant::now()));
             let _ = cgroup.thaw();
         })
     }
 
-    fn fork(init: BorrowedFd<'_>, work: impl FnOnce(&GuardSleeper<'_>)) -> io::Result<Self> {
+    fn fork(init_pidfd: BorrowedFd<'_>, work: impl FnOnce(&GuardSleeper<'_>)) -> io::Result<Self> {
         let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, TimerFlags::TFD_CLOEXEC)?;
-        let sleeper = GuardSleeper { timer, init };
+        let sleeper = GuardSleeper { timer, init_pidfd };
         let pid = sys::fork_and_run(|| {
-            sys::close_all_except(&[init.as_raw_fd(), sleeper.timer.as_fd().as_raw_fd()]);
+            sys::close_all_except(&[init_pidfd.as_raw_fd(), sleeper.timer.as_fd().as_raw_fd()]);
             // Use a distinct process name, so that killing all shims by name in order to replace them spares the
             // guards.
             let _ = nix::sys::prctl::set_name(c"cluster-guard");
@@ -94,7 +95,7 @@ impl GuardProcess {
 /// Sleeps until a timeout or until the container exits. The timer keeps running while the host is suspended.
 struct GuardSleeper<'a> {
     timer: TimerFd,
-    init: BorrowedFd<'a>,
+    init_pidfd: BorrowedFd<'a>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -110,7 +111,7 @@ impl GuardSleeper<'_> {
         let delay = TimeSpec::from_duration(delay.max(Duration::from_nanos(1)));
         self.timer.set(Expiration::OneShot(delay), TimerSetTimeFlags::empty())?;
         let mut poll_fds =
-            [self.init, self.timer.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+            [self.init_pidfd, self.timer.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
         loop {
             match poll(&mut poll_fds, PollTimeout::NONE) {
                 Ok(_) if poll_fds[0].any() == Some(true) => return Ok(WakeReason::ContainerExit),

@@ -1,5 +1,5 @@
-//! Runs work in a short-lived fork of the shim. Used for every call into libcontainer, and for other work whose data
-//! should not remain in the shim's memory.
+//! Runs work in a *helper*, a short-lived fork of the shim. Helpers make every call into libcontainer, and do other
+//! work whose data should not remain in the shim's memory.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -53,7 +53,7 @@ pub fn run_with_timeout<T: Serialize + DeserializeOwned>(
     let line = line.context("the setup process did not respond")?;
     let response: Result<T, String> =
         serde_json::from_slice(&line).context("the setup process sent an invalid response")?;
-    response.map_err(ShimError::Reported)
+    response.map_err(ShimError::Forwarded)
 }
 
 fn run_in_child<T: Serialize>(

@@ -22,7 +22,7 @@ const EXIT_IDLE_TIMEOUT: i32 = 124;
 
 /// Runs `command` in a child process and supervises it until it exits. `command` returns only on failure.
 pub fn supervise(
-    profile: Option<&str>,
+    apparmor_profile: Option<&str>,
     command: impl FnOnce() -> i32,
 ) -> Result<Infallible, ShimError> {
     // Block signals before the fork, so that no SIGCHLD is missed.
@@ -33,7 +33,7 @@ pub fn supervise(
         command()
     });
     let child = child.context("fork")?;
-    apparmor::change_profile(profile);
+    apparmor::change_profile(apparmor_profile);
     // Descriptors left open by the setup refer to host resources.
     sys::close_all_except(&[]);
     // The process now belongs to the container, whose users may inspect it like any other PID 1.
@@ -46,7 +46,7 @@ pub fn supervise(
         }
         match sys::wait_for_signal() {
             Ok(signal) if signal.number != libc::SIGCHLD => {
-                sys::signal_process(child, signal.number);
+                sys::signal_child(child, signal.number);
             }
             Ok(_) => {}
             Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
@@ -55,10 +55,10 @@ pub fn supervise(
     }
 }
 
-/// Runs as PID 1 of an attached container, whose command is started later by an exec. Reaps zombies until it receives a
-/// signal to stop or the idle timeout expires.
-pub fn wait_for_exec(profile: Option<&str>) -> Result<Infallible, ShimError> {
-    apparmor::change_profile(profile);
+/// Runs as PID 1 of an attached container, whose command is started later by the exec of a client that attaches. Reaps
+/// zombies until it receives a signal to stop or the idle timeout expires.
+pub fn wait_for_exec(apparmor_profile: Option<&str>) -> Result<Infallible, ShimError> {
+    apparmor::change_profile(apparmor_profile);
     SigSet::all().thread_block().context("block signals")?;
     sys::close_all_except(&[libc::STDERR_FILENO]);
     let _ = nix::sys::prctl::set_name(c"keeper");

@@ -1,8 +1,8 @@
 //! Resolves mount targets by following the symlinks in the image.
 //!
 //! For example, some images have `/etc/resolv.conf` as a symlink to a file that systemd-resolved would write.
-//! libcontainer does not create the target of a dangling symlink, so it receives the resolved path and creates that
-//! when it mounts.
+//! libcontainer cannot mount over such a dangling symlink, because it does not create the symlink's target. The shim
+//! therefore passes the resolved path, which libcontainer does create.
 //!
 //! *Guarantees*: this module creates no files, and no symlink can make a resolved path escape the root.
 
@@ -38,8 +38,8 @@ const ALLOWED_PROC_TARGETS: [&str; 10] = [
 const PROC_MOUNT_ERROR: &str =
     "only the kernel's own files can be in /proc; no image with a VOLUME there runs";
 
-/// Temporary target of a `/dev` that the caller mounts. libcontainer populates any directory at `/dev`, which would
-/// fail on the host's `/dev`. The mount is moved into place after the setup.
+/// Temporary mount point for a `/dev` that the spec mounts. libcontainer creates device nodes in any directory at
+/// `/dev`, which would fail if that is the host's `/dev`. The mount is therefore moved to `/dev` only after the setup.
 pub const DEV_STAGING_PATH: &str = "/dev/.given";
 
 /// If a mount targets `/dev`, redirects it and the mounts below it to [`DEV_STAGING_PATH`]. Returns whether there was

@@ -3,7 +3,7 @@
 //! Processes in the container can see a new process as soon as it exists, and can trace it if the container has
 //! `CAP_SYS_PTRACE`. Therefore a fork of the shim, which is invisible in the container, first joins the namespaces and
 //! drops every privilege that the container lacks. Only then does it fork the new process into the container's PID
-//! namespace. libcontainer and runc fork before they drop privileges.
+//! namespace. The exec of libcontainer and runc lacks this protection, because they fork before they drop privileges.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -62,13 +62,13 @@ impl ExecLauncher<'_> {
         let single_threaded = SingleThreadToken::check().context("count threads")?;
         let process =
             spec.process().as_ref().ok_or_else(|| ShimError::refused("there is no process"))?;
-        let has_terminal = streams.console.is_some();
-        self.enter(process, streams)?;
+        let has_terminal = streams.console_socket.is_some();
+        self.enter_container(process, streams)?;
         switch_user(process)?;
-        executor.validate(spec).map_err(ShimError::reported)?;
+        executor.validate(spec).map_err(ShimError::forwarded)?;
         let env = process.env().iter().flatten().filter_map(|entry| entry.split_once('='));
         let env = env.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        executor.setup_envs(env.collect()).map_err(ShimError::reported)?;
+        executor.setup_envs(env.collect()).map_err(ShimError::forwarded)?;
         let (reader, writer) = pipe2(OFlag::O_CLOEXEC).context("create a pipe")?;
         let child = single_threaded.fork(|| {
             sys::close_all_except(&[writer.as_raw_fd()]);
@@ -93,12 +93,12 @@ impl ExecLauncher<'_> {
             return Ok(child.unsigned_abs());
         }
         let _ = waitpid(Pid::from_raw(child), None);
-        Err(ShimError::Reported(reason))
+        Err(ShimError::Forwarded(reason))
     }
 
     /// Applies the limits, joins the container's cgroups and namespaces, and sets up the standard streams. Runs as host
     /// root.
-    fn enter(self, process: &Process, streams: ExecStreams<'_>) -> Result<(), ShimError> {
+    fn enter_container(self, process: &Process, streams: ExecStreams<'_>) -> Result<(), ShimError> {
         let pid = self.init.pid;
         let open = |name: &&str| File::open(format!("/proc/{pid}/ns/{name}"));
         let namespaces: Vec<File> = NAMESPACES
@@ -110,7 +110,7 @@ impl ExecLauncher<'_> {
         if !self.init.is_alive() {
             return Err(ShimError::refused("the container has ended"));
         }
-        let console = streams.console.map(UnixStream::connect).transpose();
+        let console = streams.console_socket.map(UnixStream::connect).transpose();
         let console = console.context("connect to the console socket")?;
         if let Some(score) = process.oom_score_adj() {
             fs::write("/proc/self/oom_score_adj", score.to_string())

@@ -68,7 +68,7 @@ pub struct OciTemplate<'a> {
 
 impl OciTemplate<'_> {
     /// Returns the contents of `config.json`.
-    pub fn config(&self) -> Value {
+    pub fn to_config_json(&self) -> Value {
         let (spec, options) = (self.spec, &self.spec.options);
         let mut sysctls = if self.spec.uses_host_network() {
             // The network sysctls belong to the host.
@@ -101,7 +101,7 @@ impl OciTemplate<'_> {
         if self.backend == OciBackend::Runc && self.uses_seccomp() {
             linux["seccomp"] = seccomp::oci_profile(&self.capabilities());
         }
-        let mut env = environment(spec);
+        let mut env = base_environment(spec);
         for entry in &self.devices.env {
             if let Some((name, value)) = entry.split_once('=') {
                 set_variable(&mut env, name, value);
@@ -138,18 +138,18 @@ impl OciTemplate<'_> {
     pub fn confinement(&self) -> Result<ProcessConfinement, ShimError> {
         let options = &self.spec.options;
         let filter = self.uses_seccomp().then(|| seccomp::build_filter(&self.capabilities()));
-        let filter = filter.transpose().map_err(ShimError::reported)?;
+        let filter = filter.transpose().map_err(ShimError::forwarded)?;
         let capabilities =
             serde_json::from_value(self.capability_sets()).context("build the capability sets")?;
         let secret_env =
             options.secret_env.iter().map(read_secret_variable).collect::<Result<_, _>>()?;
         Ok(ProcessConfinement {
             secret_env,
-            filter,
+            seccomp_filter: filter,
             capabilities,
-            bounding: (!options.no_new_privileges).then(|| self.capabilities()),
-            init: options.init,
-            attached: options.attended,
+            bounding_set: (!options.no_new_privileges).then(|| self.capabilities()),
+            uses_init: options.init,
+            waits_for_attach: options.attended,
             command_added_later: options.filled_later,
             has_custom_dev: false,
             working_dir: working_dir(self.spec),
@@ -158,7 +158,7 @@ impl OciTemplate<'_> {
 
     /// Returns the OCI process description of an exec.
     pub fn exec_process(&self, exec: &ExecRequest, terminal: Option<TerminalSize>) -> Value {
-        let mut env = environment(self.spec);
+        let mut env = base_environment(self.spec);
         for (name, value) in &exec.env {
             set_variable(&mut env, name, value);
         }
@@ -331,7 +331,7 @@ fn read_secret_variable((name, path): &(String, PathBuf)) -> Result<CString, Shi
     })
 }
 
-fn environment(spec: &ContainerSpec) -> Vec<String> {
+fn base_environment(spec: &ContainerSpec) -> Vec<String> {
     let mut env: Vec<String> = Vec::new();
     for entry in &spec.image.env {
         if let Some((name, value)) = entry.split_once('=').filter(|(name, _)| !name.is_empty()) {

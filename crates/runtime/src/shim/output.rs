@@ -44,7 +44,7 @@ struct LogFileWriter {
     size: u64,
     counter: LineCounter,
     /// Whether the last write failed and may have left a partial record.
-    torn: bool,
+    has_torn_record: bool,
     /// The error that has caused output to be dropped since the last successful write.
     loss_reason: Option<String>,
     /// Whether the loss of output has been reported on the shim's stderr.
@@ -73,12 +73,12 @@ impl OutputCollector {
     }
 
     /// Opens new write ends for the container's stdout and stderr.
-    pub fn writers(&self) -> io::Result<[File; 2]> {
+    pub fn open_writers(&self) -> io::Result<[File; 2]> {
         Ok([open_fifo(&self.pipes[0].path, false)?, open_fifo(&self.pipes[1].path, false)?])
     }
 
     /// Copies one chunk from the FIFO `index` to the log. Returns `false` if the FIFO was empty.
-    pub fn pump(&mut self, index: usize) -> io::Result<bool> {
+    pub fn copy_chunk(&mut self, index: usize) -> io::Result<bool> {
         let mut chunk = [0; CHUNK_BYTES];
         let pipe = &mut self.pipes[index];
         let length = match pipe.reader.read(&mut chunk) {
@@ -97,7 +97,7 @@ impl OutputCollector {
     pub fn drain_until(&mut self, is_done: impl Fn() -> bool) -> io::Result<()> {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         while !is_done() && Instant::now() < deadline {
-            if !self.pump(0)? {
+            if !self.copy_chunk(0)? {
                 std::thread::sleep(Duration::from_millis(1));
             }
         }
@@ -107,7 +107,7 @@ impl OutputCollector {
     /// Copies all remaining output, including incomplete lines. Called after all writers have exited.
     pub fn finish(&mut self) -> io::Result<()> {
         for index in 0..self.pipes.len() {
-            while self.pump(index)? {}
+            while self.copy_chunk(index)? {}
             let pipe = &mut self.pipes[index];
             if !pipe.partial_line.is_empty() {
                 let mut record = Vec::new();
@@ -175,14 +175,14 @@ impl LogFileWriter {
             file,
             size,
             counter,
-            torn: false,
+            has_torn_record: false,
             loss_reason: None,
             loss_reported: false,
         })
     }
 
     fn open_for_append(dir: &ContainerDir) -> io::Result<File> {
-        OpenOptions::new().append(true).create(true).mode(0o600).open(dir.log(0))
+        OpenOptions::new().append(true).create(true).mode(0o600).open(dir.log_path(0))
     }
 
     /// Writes the records, or drops them if the write fails: a full disk must not block the container. The next
@@ -204,7 +204,7 @@ impl LogFileWriter {
         match self.write(if with_gap_marker.is_empty() { records } else { &with_gap_marker }) {
             Ok(()) => self.loss_reason = None,
             Err(error) => {
-                self.torn = true;
+                self.has_torn_record = true;
                 if !std::mem::replace(&mut self.loss_reported, true) {
                     let _ =
                         writeln!(io::stderr(), "failed to write the log; dropping output: {error}");
@@ -221,26 +221,29 @@ impl LogFileWriter {
         if self.size == 0 {
             self.counter.begin_file(&self.dir, records, self.rotation.max_files);
         }
-        if self.torn {
+        if self.has_torn_record {
             self.file.write_all(b"\n")?;
-            self.torn = false;
+            self.has_torn_record = false;
         }
         self.file.write_all(records)?;
         self.size += records.len() as u64;
-        self.counter.count_records(records);
+        self.counter.add_records(records);
         Ok(())
     }
 
     fn rotate(&mut self) -> io::Result<()> {
         let max_rotated = self.rotation.max_files.saturating_sub(1);
-        for age in (0..max_rotated).rev() {
-            match fs::rename(self.dir.log(age), self.dir.log(age + 1)) {
+        for rotation_index in (0..max_rotated).rev() {
+            match fs::rename(
+                self.dir.log_path(rotation_index),
+                self.dir.log_path(rotation_index + 1),
+            ) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
         }
         if max_rotated == 0 {
-            fs::remove_file(self.dir.log(0))?;
+            fs::remove_file(self.dir.log_path(0))?;
         }
         self.file = Self::open_for_append(&self.dir)?;
         self.size = 0;
@@ -251,7 +254,7 @@ impl LogFileWriter {
 fn ends_with_newline(dir: &ContainerDir, size: u64) -> io::Result<bool> {
     use std::os::unix::fs::FileExt;
     let mut last = [0];
-    File::open(dir.log(0))?.read_exact_at(&mut last, size - 1)?;
+    File::open(dir.log_path(0))?.read_exact_at(&mut last, size - 1)?;
     Ok(last == *b"\n")
 }
 
@@ -280,8 +283,8 @@ mod tests {
     use super::*;
     use crate::logs::LogLine;
 
-    fn lines(dir: &ContainerDir, age: u32) -> Vec<LogLine> {
-        let text = fs::read(dir.log(age)).expect("log");
+    fn lines(dir: &ContainerDir, rotation_index: u32) -> Vec<LogLine> {
+        let text = fs::read(dir.log_path(rotation_index)).expect("log");
         text.split(|byte| *byte == b'\n')
             .filter(|line| !line.is_empty())
             .map(|line| LogLine::decode(line).expect("record"))
@@ -294,9 +297,9 @@ mod tests {
         let container_dir = ContainerDir::new(dir.path());
         let mut output =
             OutputCollector::open(&container_dir, LogRotation::default()).expect("open");
-        let [mut out, mut err] = output.writers().expect("writers");
+        let [mut out, mut err] = output.open_writers().expect("writers");
         out.write_all(b"a\nb").expect("write");
-        assert!(output.pump(0).expect("pump"));
+        assert!(output.copy_chunk(0).expect("pump"));
         out.write_all(b"c\n\nrest").expect("write");
         err.write_all(&vec![b'x'; MAX_TEXT_BYTES + 5]).expect("write");
         err.write_all(b"\n").expect("write");
@@ -327,18 +330,18 @@ mod tests {
         for round in 0..20 {
             // Reopen in every round, as an adopting shim would.
             let mut output = OutputCollector::open(&container_dir, rotation).expect("open");
-            let [mut out, _] = output.writers().expect("writers");
+            let [mut out, _] = output.open_writers().expect("writers");
             out.write_all(format!("{round} {}\n", "y".repeat(1000)).as_bytes()).expect("write");
             output.finish().expect("finish");
         }
-        assert!(!container_dir.log(2).exists());
-        assert!(fs::metadata(container_dir.log(0)).expect("log").len() <= 4096);
+        assert!(!container_dir.log_path(2).exists());
+        assert!(fs::metadata(container_dir.log_path(0)).expect("log").len() <= 4096);
         assert!(lines(&container_dir, 0).last().expect("line").text.starts_with(b"19 "));
-        fs::write(container_dir.log(0), b"2000-01-01T00:00").expect("tear");
+        fs::write(container_dir.log_path(0), b"2000-01-01T00:00").expect("tear");
         let mut output = OutputCollector::open(&container_dir, rotation).expect("open");
-        output.writers().expect("writers")[0].write_all(b"whole\n").expect("write");
+        output.open_writers().expect("writers")[0].write_all(b"whole\n").expect("write");
         output.finish().expect("finish");
-        let text = fs::read(container_dir.log(0)).expect("log");
+        let text = fs::read(container_dir.log_path(0)).expect("log");
         let last = text.split(|byte| *byte == b'\n').rfind(|line| !line.is_empty()).expect("line");
         assert_eq!(LogLine::decode(last).expect("record").text, b"whole");
     }
@@ -349,10 +352,10 @@ mod tests {
         let container_dir = ContainerDir::new(dir.path());
         let mut output =
             OutputCollector::open(&container_dir, LogRotation::default()).expect("open");
-        let [mut out, _] = output.writers().expect("writers");
+        let [mut out, _] = output.open_writers().expect("writers");
         let mut emit = |output: &mut OutputCollector, text: &[u8]| {
             out.write_all(text).expect("write");
-            assert!(output.pump(0).expect("pump"));
+            assert!(output.copy_chunk(0).expect("pump"));
         };
         emit(&mut output, b"before\n");
         let full = OpenOptions::new().write(true).open("/dev/full").expect("a device");

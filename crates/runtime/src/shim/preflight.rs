@@ -10,7 +10,7 @@ use crate::spec::{ContainerSpec, Mount, Ulimit};
 
 const SYSCTL_DIR: &str = "/proc/sys";
 /// File with the kernel's upper bound on any process's number of open files.
-const NR_OPEN: &str = "/proc/sys/fs/nr_open";
+const NR_OPEN_PATH: &str = "/proc/sys/fs/nr_open";
 
 /// Returns an error if it is known in advance that the container cannot be created on this host.
 pub fn check_spec(spec: &ContainerSpec) -> Result<(), ShimError> {
@@ -49,7 +49,8 @@ fn check_ulimit(ulimit: &Ulimit) -> Result<(), ShimError> {
     if setrlimit(resource, soft, hard).is_ok() {
         return setrlimit(resource, soft, current_hard).context(&action);
     }
-    let kernel_max = fs::read_to_string(NR_OPEN).ok().and_then(|text| text.trim().parse().ok());
+    let kernel_max =
+        fs::read_to_string(NR_OPEN_PATH).ok().and_then(|text| text.trim().parse().ok());
     let kernel_max = kernel_max.filter(|_| resource == Resource::RLIMIT_NOFILE);
     // If this process may raise its limits, the highest allowed value is the kernel's upper bound.
     let allowed =

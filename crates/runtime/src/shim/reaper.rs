@@ -15,9 +15,9 @@ use crate::sys::{self, ChildExit};
 const MAX_KILL_ROUNDS: u32 = 1000;
 
 /// Runs `command` in a child process and supervises it and its descendants until they exit. `command` returns only on
-/// failure. `profile` is the program's AppArmor profile.
+/// failure. The reaper switches to the program's `apparmor_profile`.
 pub fn supervise(
-    profile: Option<&str>,
+    apparmor_profile: Option<&str>,
     command: impl FnOnce() -> i32,
 ) -> Result<std::convert::Infallible, ShimError> {
     // Block signals before the fork, so that no SIGCHLD is missed.
@@ -28,7 +28,7 @@ pub fn supervise(
         command()
     });
     let child = child.context("fork")?;
-    apparmor::change_profile(profile);
+    apparmor::change_profile(apparmor_profile);
     // Users see this name in the container's process list. Failing to set it is harmless.
     let _ = nix::sys::prctl::set_name(c"keeper");
     // Close the inherited streams, so that they reach EOF when the program exits.
@@ -49,7 +49,7 @@ fn wait_for_child(child: i32) -> Result<ChildExit, ShimError> {
         match sys::wait_for_signal() {
             // Signals from the terminal, such as Ctrl-C, reach the program directly and are not forwarded.
             Ok(signal) if signal.number != libc::SIGCHLD && !signal.is_from_kernel => {
-                sys::signal_process(child, signal.number);
+                sys::signal_child(child, signal.number);
             }
             Ok(_) => {}
             Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
@@ -69,7 +69,7 @@ fn kill_remaining_children() {
             return;
         }
         for pid in remaining {
-            sys::signal_process(pid, libc::SIGKILL);
+            sys::signal_child(pid, libc::SIGKILL);
         }
         std::thread::sleep(std::time::Duration::from_millis(1));
     }

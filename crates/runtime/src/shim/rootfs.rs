@@ -65,8 +65,9 @@ pub fn mount_overlay(dir: &ContainerDir, layers: &[PathBuf]) -> io::Result<PathB
     Ok(dir.join("m"))
 }
 
-/// Keeps only the topmost of identical layers, which hides the others anyway. The kernel rejects a repeated directory,
-/// and every Dockerfile step that changes nothing produces the same empty layer.
+/// Removes duplicate layers, because overlayfs rejects a repeated directory. Duplicates are common: every Dockerfile
+/// step that changes nothing produces the same empty layer. The topmost occurrence is kept, since it hides the lower
+/// ones anyway.
 fn dedup_layers(layers: &[PathBuf]) -> Vec<&PathBuf> {
     let above = |index: usize| layers.get(index + 1..).unwrap_or_default();
     let unique = layers.iter().enumerate().filter(|(index, layer)| !above(*index).contains(layer));

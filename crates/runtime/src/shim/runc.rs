@@ -17,7 +17,7 @@ use crate::shim::youki::{ExecStreams, StdioFds};
 /// Creates the container without starting its command. Returns the PID of the init process.
 pub fn create(
     dir: &ContainerDir,
-    runtime_id: &str,
+    oci_container_id: &str,
     stdio: StdioFds,
     console: Option<&ConsoleSocket>,
 ) -> Result<u32, ShimError> {
@@ -27,22 +27,22 @@ pub fn create(
     if let Some(console) = console {
         command.arg("--console-socket").arg(console.path());
     }
-    command.arg(runtime_id);
+    command.arg(oci_container_id);
     run(dir, command, Some(stdio))?;
     read_pid(&pid_file)
 }
 
 /// Starts the command of the created container.
-pub fn start(dir: &ContainerDir, runtime_id: &str) -> Result<(), ShimError> {
+pub fn start(dir: &ContainerDir, oci_container_id: &str) -> Result<(), ShimError> {
     let mut command = runc_command(dir);
-    command.arg("start").arg(runtime_id);
+    command.arg("start").arg(oci_container_id);
     run(dir, command, None)
 }
 
 /// Starts the process that `process_file` describes and returns its PID.
 pub fn exec(
     dir: &ContainerDir,
-    runtime_id: &str,
+    oci_container_id: &str,
     process_file: &Path,
     streams: ExecStreams<'_>,
     exec_cgroup: Option<&ExecCgroup>,
@@ -57,12 +57,12 @@ pub fn exec(
         .arg("--process")
         .arg(process_file);
     if let Some(exec_cgroup) = exec_cgroup {
-        command.arg("--cgroup").arg(exec_cgroup.runc_name());
+        command.arg("--cgroup").arg(exec_cgroup.runc_cgroup_arg());
     }
-    if let Some(console) = streams.console {
+    if let Some(console) = streams.console_socket {
         command.arg("--console-socket").arg(console);
     }
-    command.arg(runtime_id);
+    command.arg(oci_container_id);
     let result = run(dir, command, Some(streams.stdio)).and_then(|()| read_pid(&pid_file));
     let _ = fs::remove_file(&pid_file);
     result
@@ -96,8 +96,8 @@ fn run(dir: &ContainerDir, mut command: Command, stdio: Option<StdioFds>) -> Res
     if status.success() {
         return Ok(());
     }
-    Err(ShimError::Reported(
-        last_error(&log).unwrap_or_else(|| format!("runc exited with {status}")),
+    Err(ShimError::Forwarded(
+        last_logged_error(&log).unwrap_or_else(|| format!("runc exited with {status}")),
     ))
 }
 
@@ -107,7 +107,7 @@ struct LogEntry {
     msg: String,
 }
 
-fn last_error(log: &Path) -> Option<String> {
+fn last_logged_error(log: &Path) -> Option<String> {
     let text = fs::read_to_string(log).ok()?;
     text.lines()
         .rev()

@@ -1,8 +1,9 @@
 //! Docker's default seccomp filter, as BPF for libcontainer and as OCI JSON for runc.
 //!
-//! Without libseccomp, libcontainer accepts a profile but ignores it, and its exec drops the profile. The filter is
-//! therefore compiled here and installed by [`ConfiningExecutor`](super::executor::ConfiningExecutor), for the init
-//! process and for every exec. If the filter cannot be installed, the command does not run.
+//! The shim's libcontainer is built without libseccomp, so it silently ignores the seccomp profile in an OCI spec. Its
+//! exec also drops the profile. The filter is therefore compiled here and installed by
+//! [`ConfiningExecutor`](super::executor::ConfiningExecutor), for the init process and for every exec. If the filter
+//! cannot be installed, the command does not run.
 //!
 //! Denied system calls fail with EPERM. `clone3`, whose arguments a filter cannot inspect, and calls newer than the
 //! profile fail with ENOSYS, so that libc falls back instead of failing.

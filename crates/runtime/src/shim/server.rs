@@ -50,8 +50,8 @@ pub struct InitProcess {
 
 /// The state of the shim's event loop.
 pub struct ShimServer {
-    handle: ContainerHandle,
-    record: StateRecord,
+    container: ContainerHandle,
+    state_record: StateRecord,
     init: InitProcess,
     output: OutputCollector,
     listener: UnixListener,
@@ -60,7 +60,7 @@ pub struct ShimServer {
     next_client_id: u64,
     next_exec_cgroup_id: u64,
     /// Progress of the command. Used only for attached containers, whose command is started by an exec.
-    command: AttachedCommand,
+    attached_command: AttachedCommand,
     guards: ActiveGuards,
 }
 
@@ -73,8 +73,8 @@ enum AttachedCommand {
 
 /// The descriptors that one `poll` call reported as ready.
 struct PollEvents {
-    children: bool,
-    connections: bool,
+    child_exited: bool,
+    has_new_connections: bool,
     output: [bool; 2],
     init_exited: bool,
     clients: Vec<u64>,
@@ -91,8 +91,8 @@ impl ShimServer {
         signals: SignalFd,
     ) -> Self {
         Self {
-            handle,
-            record,
+            container: handle,
+            state_record: record,
             init,
             output,
             listener,
@@ -100,7 +100,7 @@ impl ShimServer {
             clients: BTreeMap::new(),
             next_client_id: 0,
             next_exec_cgroup_id: 0,
-            command: AttachedCommand::NotStarted,
+            attached_command: AttachedCommand::NotStarted,
             guards: ActiveGuards::default(),
         }
     }
@@ -110,8 +110,8 @@ impl ShimServer {
         self.start_guards();
         // Begin by reaping, because a child may have exited before SIGCHLD was blocked.
         let mut ready = PollEvents {
-            children: true,
-            connections: false,
+            child_exited: true,
+            has_new_connections: false,
             output: [false; 2],
             init_exited: false,
             clients: Vec::new(),
@@ -119,20 +119,20 @@ impl ShimServer {
         loop {
             for index in 0..2 {
                 if ready.output[index] {
-                    self.output.pump(index)?;
+                    self.output.copy_chunk(index)?;
                 }
             }
             let mut init_status = None;
-            if ready.children {
+            if ready.child_exited {
                 init_status = self.reap();
             }
             if ready.init_exited && !self.init.is_child {
                 init_status = Some(self.adopted_exit_status());
             }
             if let Some(status) = init_status {
-                return self.finish(status);
+                return self.handle_container_exit(status);
             }
-            if ready.connections {
+            if ready.has_new_connections {
                 self.accept();
             }
             for client_id in std::mem::take(&mut ready.clients) {
@@ -170,8 +170,8 @@ impl ShimServer {
             while matches!(self.signals.read_signal(), Ok(Some(_))) {}
         }
         Ok(PollEvents {
-            children: is_ready(0),
-            connections: is_ready(1),
+            child_exited: is_ready(0),
+            has_new_connections: is_ready(1),
             output: [is_ready(2), is_ready(3)],
             init_exited: is_ready(4),
             clients: self
@@ -191,11 +191,12 @@ impl ShimServer {
         while let Some((pid, status)) = sys::reap_child() {
             let status = TerminationStatus::from_child_exit(status);
             self.on_child_reaped(pid, status.signal.is_some());
-            if pid == self.record.init.pid && self.init.is_child {
+            if pid == self.state_record.init.pid && self.init.is_child {
                 init_status = Some(status);
             }
-            if matches!(self.command, AttachedCommand::Running(command) if command == pid) {
-                self.command = AttachedCommand::Exited(status);
+            if matches!(self.attached_command, AttachedCommand::Running(command) if command == pid)
+            {
+                self.attached_command = AttachedCommand::Exited(status);
                 // The command has exited, so kill the init process. The signal fails harmlessly if the init process has
                 // just exited too.
                 let _ = sys::pidfd_send_signal(self.init.pidfd.as_fd(), 9);
@@ -238,16 +239,19 @@ impl ShimServer {
 
     /// Handles the container's exit in this order: flushes the log, writes the exit record, replies to waiting clients
     /// and removes the cgroup.
-    fn finish(mut self, status: TerminationStatus) -> io::Result<()> {
-        let status =
-            if let AttachedCommand::Exited(status) = self.command { status } else { status };
+    fn handle_container_exit(mut self, status: TerminationStatus) -> io::Result<()> {
+        let status = if let AttachedCommand::Exited(status) = self.attached_command {
+            status
+        } else {
+            status
+        };
         let at_unix_ms = unix_time_ms();
         self.stop_guards();
-        if self.handle.spec.options.tty {
-            self.output.drain_until(|| terminal::is_finished(&self.handle.dir))?;
+        if self.container.spec.options.tty {
+            self.output.drain_until(|| terminal::has_copier_exited(&self.container.dir))?;
         }
         self.output.finish()?;
-        let cgroup = self.handle.hierarchies.cgroup(&self.handle.cgroup);
+        let cgroup = self.container.hierarchies.cgroup(&self.container.cgroup_path);
         let source = if self.init.is_child { ExitSource::Observed } else { ExitSource::ShimLost };
         let exit = ContainerExit {
             code: status.code,
@@ -256,8 +260,9 @@ impl ShimServer {
             at_unix_ms,
             source,
         };
-        if let Err(error) = write_json(&self.handle.dir.exit(), &exit, true) {
-            // Waiting clients still receive the exit status. Later readers find it unknown.
+        if let Err(error) = write_json(&self.container.dir.exit_path(), &exit, true) {
+            // Continue, so that waiting clients still receive the exit status. A runtime that asks later reports an
+            // unknown exit code.
             let _ = writeln!(io::stderr(), "failed to write the exit record: {error}");
         }
         self.init.state = ContainerState::Exited(exit);
@@ -321,13 +326,13 @@ impl ShimServer {
             }
             ShimRequest::State => ShimReply::State {
                 state: self.init.state,
-                pid: self.record.init.pid,
-                created_unix_ms: self.record.created_unix_ms,
-                started_unix_ms: self.record.started_unix_ms,
+                pid: self.state_record.init.pid,
+                created_unix_ms: self.state_record.created_unix_ms,
+                started_unix_ms: self.state_record.started_unix_ms,
             },
             ShimRequest::Wait => {
                 if let Some(client) = self.clients.get_mut(&client_id) {
-                    client.start_waiting();
+                    client.set_waiting_for_exit();
                 }
                 return;
             }
@@ -340,7 +345,7 @@ impl ShimServer {
             ShimRequest::Copy(copy) => self.exec(client_id, &ExecKind::Copy(copy), fds),
             ShimRequest::SignalExec(signal) => {
                 if let Some(client) = self.clients.get(&client_id) {
-                    client.signal(signal);
+                    client.signal_exec(signal);
                 }
                 return;
             }
@@ -351,11 +356,11 @@ impl ShimServer {
     /// Forwards a signal other than SIGKILL to the running command of an attached container, so that the command can
     /// handle it. Returns whether the signal was forwarded.
     fn signal_command(&self, signal: Signal) -> bool {
-        let AttachedCommand::Running(pid) = self.command else { return false };
+        let AttachedCommand::Running(pid) = self.attached_command else { return false };
         let exec_client = self.clients.values().find(|client| client.exec_pid() == Some(pid));
         match exec_client {
             Some(client) if signal != Signal::KILL => {
-                client.signal(signal);
+                client.signal_exec(signal);
                 true
             }
             _ => false,
@@ -364,18 +369,20 @@ impl ShimServer {
 
     fn start(&mut self) -> ShimReply {
         if self.init.state == ContainerState::Created {
-            if let Err(reason) = self.handle.start() {
+            if let Err(reason) = self.container.start() {
                 return ShimReply::Failed(reason.to_string());
             }
             self.init.state = ContainerState::Running;
-            self.record.started_unix_ms = Some(unix_time_ms());
-            if let Err(error) = write_json(&self.handle.dir.state(), &self.record, false) {
+            self.state_record.started_unix_ms = Some(unix_time_ms());
+            if let Err(error) =
+                write_json(&self.container.dir.state_path(), &self.state_record, false)
+            {
                 return ShimReply::Failed(format!("write the state: {error}"));
             }
         }
         ShimReply::Pid {
-            pid: self.record.init.pid,
-            at_unix_ms: self.record.started_unix_ms.unwrap_or_default(),
+            pid: self.state_record.init.pid,
+            at_unix_ms: self.state_record.started_unix_ms.unwrap_or_default(),
         }
     }
 

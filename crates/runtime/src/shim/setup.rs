@@ -36,25 +36,26 @@ pub fn run(options: &ShimArgs) -> Result<(), ShimError> {
     let dir = ContainerDir::new(&options.container_dir);
     detach().context("detach from the worker")?;
     let lock = acquire_lock(&dir).context(format_args!("lock {}", dir.path().display()))?;
-    // Check the attempt ID before modifying anything. The worker that started this shim may have died, and its
-    // successor may have removed the directory and created a new one with the same name.
-    let current_attempt = fs::read_to_string(dir.attempt()).unwrap_or_default();
-    if current_attempt != options.attempt {
+    // Before modifying anything, check that the directory's `attempt` file still names this shim's start attempt. The
+    // worker that started this shim may have died, and the next worker may have replaced the directory with a new one
+    // of the same name.
+    let current_attempt = fs::read_to_string(dir.attempt_path()).unwrap_or_default();
+    if current_attempt != options.attempt_id {
         return Err(ShimError::Refused(format!(
             "start {} was superseded by `{current_attempt}`",
-            options.attempt
+            options.attempt_id
         )));
     }
     let listener =
         listen(&options.socket).context(format_args!("listen on {}", options.socket.display()))?;
-    let spec: ContainerSpec = read_json(&dir.spec())
+    let spec: ContainerSpec = read_json(&dir.spec_path())
         .context("read the spec")?
         .ok_or_else(|| ShimError::refused("there is no spec.json"))?;
     let output = OutputCollector::open(&dir, spec.log).context("open the log")?;
     let hierarchies = CgroupHierarchies::detect().context("find the cgroup mounts")?;
     let signals = block_child_signal().context("block SIGCHLD")?;
     let record: Option<StateRecord> =
-        if options.adopt { read_json(&dir.state()).context("read the state")? } else { None };
+        if options.adopt { read_json(&dir.state_path()).context("read the state")? } else { None };
     let runtime_id = match &record {
         Some(record) => record.runtime_id.clone(),
         None => format!("{}.{:x}", spec.id, unix_time_ms()),
@@ -67,16 +68,17 @@ pub fn run(options: &ShimArgs) -> Result<(), ShimError> {
         dir,
         spec,
         backend,
-        runtime_id,
-        cgroup,
+        oci_container_id: runtime_id,
+        cgroup_path: cgroup,
         hierarchies,
         console_socket,
         cdi_dirs,
     };
     let (record, init) = match record {
         Some(record) => {
-            // Kill leftover execs: their clients' connections closed with the previous shim.
-            drop(ExecCgroup::find_stale(&handle.hierarchies.cgroup(&handle.cgroup)));
+            // Kill leftover execs, whose client connections closed with the previous shim. Dropping an `ExecCgroup`
+            // kills its processes.
+            drop(ExecCgroup::find_stale(&handle.hierarchies.cgroup(&handle.cgroup_path)));
             adopt(record)?
         }
         None if options.adopt => return Err(ShimError::refused("there is nothing to adopt")),
@@ -107,8 +109,12 @@ fn detach() -> io::Result<()> {
 
 /// Takes a POSIX record lock. Forks do not inherit such a lock, so it shows exactly whether this process is alive.
 fn acquire_lock(dir: &ContainerDir) -> io::Result<File> {
-    let file =
-        OpenOptions::new().read(true).write(true).create(true).truncate(false).open(dir.lock())?;
+    let file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(dir.lock_path())?;
     let whole_file = nix::libc::flock {
         l_type: nix::libc::F_WRLCK as i16,
         l_whence: nix::libc::SEEK_SET as i16,
@@ -156,7 +162,7 @@ fn create(
     let result = try_create(handle, output);
     if result.is_err() {
         // Every process that was started is in the cgroup. Kill them all.
-        let cgroup = handle.hierarchies.cgroup(&handle.cgroup);
+        let cgroup = handle.hierarchies.cgroup(&handle.cgroup_path);
         for pid in cgroup.processes() {
             if let Ok(pidfd) = sys::pidfd_open(pid) {
                 let _ = sys::pidfd_send_signal(std::os::fd::AsFd::as_fd(&pidfd), 9);
@@ -179,7 +185,7 @@ fn try_create(
     output: &OutputCollector,
 ) -> Result<(StateRecord, InitProcess), ShimError> {
     rootfs::enter_own_mount_namespace().context("create a mount namespace")?;
-    let [stdout, stderr] = output.writers().context("open the output")?;
+    let [stdout, stderr] = output.open_writers().context("open the output")?;
     let stdin = if handle.spec.options.open_stdin {
         output::open_stdin_fifo(&handle.dir)
     } else {
@@ -193,7 +199,7 @@ fn try_create(
     if handle.spec.limits.memory_bytes.is_some() {
         handle
             .hierarchies
-            .cgroup(&handle.cgroup)
+            .cgroup(&handle.cgroup_path)
             .disable_swap_v2()
             .context("set the swap limit")?;
     }
@@ -201,12 +207,12 @@ fn try_create(
         init,
         shim_pid: std::process::id(),
         backend: handle.backend,
-        runtime_id: handle.runtime_id.clone(),
-        cgroup: handle.cgroup.clone(),
+        runtime_id: handle.oci_container_id.clone(),
+        cgroup: handle.cgroup_path.clone(),
         created_unix_ms: unix_time_ms(),
         started_unix_ms: None,
     };
-    write_json(&handle.dir.state(), &record, false).context("write the state")?;
+    write_json(&handle.dir.state_path(), &record, false).context("write the state")?;
     Ok((record, InitProcess { pidfd, is_child: true, state: ContainerState::Created }))
 }
 

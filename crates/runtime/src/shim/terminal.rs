@@ -41,7 +41,7 @@ impl ConsoleSocket {
     }
 
     /// Receives the terminal. The backend must have sent it already.
-    pub fn receive(&self) -> io::Result<OwnedFd> {
+    pub fn receive_pty_master(&self) -> io::Result<OwnedFd> {
         self.listener.set_nonblocking(true)?;
         let (stream, _) = self.listener.accept()?;
         let mut name = [0; 64];
@@ -64,7 +64,7 @@ impl ConsoleSocket {
 
     /// Receives the terminal and forks a process that copies its output to `output`.
     pub fn spawn_copier(&self, dir: &ContainerDir, output: OwnedFd) -> io::Result<()> {
-        let terminal = self.receive()?;
+        let terminal = self.receive_pty_master()?;
         // Disable newline translation, so that log lines do not end in carriage returns.
         let mut settings = tcgetattr(&terminal)?;
         settings.output_flags.remove(OutputFlags::ONLCR);
@@ -98,7 +98,7 @@ fn copy_output(mut terminal: File, mut output: File) {
 }
 
 /// Returns whether the copying process has exited, so that all terminal output is in the FIFO.
-pub fn is_finished(dir: &ContainerDir) -> bool {
+pub fn has_copier_exited(dir: &ContainerDir) -> bool {
     File::open(dir.join(LOCK_FILE))
         .is_ok_and(|lock| sys::flock(&lock, libc::LOCK_SH | libc::LOCK_NB).is_ok())
 }

@@ -42,7 +42,7 @@ impl RootFs {
         )?))
     }
 
-    fn resolve(&self, path: &Path, flags: OFlag) -> Result<OwnedFd, Errno> {
+    fn open_in_root(&self, path: &Path, flags: OFlag) -> Result<OwnedFd, Errno> {
         let how = OpenHow::new()
             .flags(flags | OFlag::O_CLOEXEC)
             .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
@@ -50,7 +50,7 @@ impl RootFs {
     }
 
     fn read(&self, path: &str) -> io::Result<String> {
-        let file = match self.resolve(Path::new(path), OFlag::O_RDONLY | OFlag::O_NONBLOCK) {
+        let file = match self.open_in_root(Path::new(path), OFlag::O_RDONLY | OFlag::O_NONBLOCK) {
             Ok(fd) => File::from(fd),
             Err(Errno::ENOENT) => return Ok(String::new()),
             Err(errno) => return Err(errno.into()),
@@ -68,9 +68,9 @@ impl RootFs {
         let mut current = PathBuf::from(".");
         for component in path.components() {
             let Component::Normal(name) = component else { continue };
-            let parent = self.resolve(&current, OFlag::O_PATH | OFlag::O_DIRECTORY)?;
+            let parent = self.open_in_root(&current, OFlag::O_PATH | OFlag::O_DIRECTORY)?;
             current.push(name);
-            match self.resolve(&current, OFlag::O_PATH | OFlag::O_DIRECTORY) {
+            match self.open_in_root(&current, OFlag::O_PATH | OFlag::O_DIRECTORY) {
                 Ok(_) => {}
                 Err(Errno::ENOENT) => mkdirat(&parent, name, Mode::from_bits_truncate(0o755))?,
                 Err(errno) => {
@@ -87,7 +87,8 @@ impl RootFs {
     /// Links `/etc/mtab` to `/proc/mounts` unless the image has that file, as Docker does. Some programs, such as older
     /// JVMs, find no file systems without it.
     pub fn create_mtab(&self) -> io::Result<()> {
-        let etc_dir = match self.resolve(Path::new("etc"), OFlag::O_PATH | OFlag::O_DIRECTORY) {
+        let etc_dir = match self.open_in_root(Path::new("etc"), OFlag::O_PATH | OFlag::O_DIRECTORY)
+        {
             Ok(etc_dir) => etc_dir,
             Err(Errno::ENOENT) => return Ok(()),
             Err(errno) => return Err(errno.into()),
@@ -100,7 +101,7 @@ impl RootFs {
 
     /// Opens a directory in the container. Returns `None` if it does not exist.
     pub fn open_dir(&self, path: &Path) -> io::Result<Option<OwnedFd>> {
-        match self.resolve(path, OFlag::O_RDONLY | OFlag::O_DIRECTORY) {
+        match self.open_in_root(path, OFlag::O_RDONLY | OFlag::O_DIRECTORY) {
             Ok(fd) => Ok(Some(fd)),
             Err(Errno::ENOENT) => Ok(None),
             Err(errno) => Err(errno.into()),
@@ -165,8 +166,8 @@ pub(super) fn resolve_user(
                 .collect();
         }
     }
-    // Add the primary group to the supplementary groups, so that a process cannot bypass permissions that deny access
-    // to this group by switching its primary group.
+    // Add the primary group to the supplementary groups, so that a process stays a member even if it switches its
+    // primary group. Otherwise it could bypass file permissions that deny access to this group.
     identity.extra_gids.insert(0, identity.gid);
     Ok(identity)
 }

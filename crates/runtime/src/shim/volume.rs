@@ -29,8 +29,8 @@ pub struct PopulateOptions {
     /// Whether the volume must survive a host crash. If not, it is not synced to disk.
     pub durable: bool,
     /// UID and GID that own the volume if the image lacks the directory, so that the container can write to it.
-    pub owner: (u32, u32),
-    /// Whether to use this owner even if the image has the directory.
+    pub default_owner: (u32, u32),
+    /// Whether to use `default_owner` even if the image has the directory.
     pub force_owner: bool,
 }
 
@@ -55,7 +55,7 @@ pub fn create(
         return Ok(());
     }
     let staging_dir = safe_path::prepare_staging_dir(volume)?;
-    let (uid, gid) = options.owner;
+    let (uid, gid) = options.default_owner;
     lchown(&staging_dir, Some(uid), Some(gid))?;
     if let Some(image_dir) = root.open_dir(target)? {
         // This is race-free: no process runs in the container yet, and the copy follows no symlinks.

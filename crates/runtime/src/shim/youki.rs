@@ -24,25 +24,25 @@ pub struct StdioFds {
     pub stderr: OwnedFd,
 }
 
-/// The streams of an exec. If `console` is set, a terminal replaces the standard streams.
+/// The streams of an exec. If `console_socket` is set, a terminal replaces the standard streams.
 pub struct ExecStreams<'a> {
     /// The standard streams. They are closed if there is a terminal.
     pub stdio: StdioFds,
     /// Socket to which the terminal is sent.
-    pub console: Option<&'a Path>,
+    pub console_socket: Option<&'a Path>,
 }
 
 /// Creates the container without starting its command. Returns the PID of the init process, which is a child of the
 /// shim rather than of this helper.
 pub fn create(
     dir: &ContainerDir,
-    runtime_id: &str,
+    oci_container_id: &str,
     stdio: StdioFds,
     confinement: ProcessConfinement,
     console: Option<&ConsoleSocket>,
 ) -> Result<u32, ShimError> {
     let executor = ConfiningExecutor::new(confinement, ProcessRole::Init);
-    let container = builder(dir, runtime_id, executor, stdio)?
+    let container = builder(dir, oci_container_id, executor, stdio)?
         .with_console_socket(console.map(ConsoleSocket::path))
         .as_init(dir.path())
         // By default libcontainer manages cgroups through systemd over D-Bus.
@@ -51,19 +51,19 @@ pub fn create(
         .with_detach(true)
         .build()
         .map_err(|error| {
-            ShimError::Reported(strip_libcontainer_prefix(format_error_chain(&error)))
+            ShimError::Forwarded(strip_libcontainer_prefix(format_error_chain(&error)))
         })?;
     let pid = container
         .pid()
         .ok_or_else(|| ShimError::refused("libcontainer created a container without a process"))?;
-    u32::try_from(pid.as_raw()).map_err(|error| ShimError::Reported(format_error_chain(&error)))
+    u32::try_from(pid.as_raw()).map_err(|error| ShimError::Forwarded(format_error_chain(&error)))
 }
 
 /// Starts the command of the created container.
-pub fn start(dir: &ContainerDir, runtime_id: &str) -> Result<(), ShimError> {
-    let mut container = Container::load(dir.join("rt").join(runtime_id))
-        .map_err(|error| ShimError::Reported(format_error_chain(&error)))?;
-    container.start().map_err(|error| ShimError::Reported(format_error_chain(&error)))
+pub fn start(dir: &ContainerDir, oci_container_id: &str) -> Result<(), ShimError> {
+    let mut container = Container::load(dir.join("rt").join(oci_container_id))
+        .map_err(|error| ShimError::Forwarded(format_error_chain(&error)))?;
+    container.start().map_err(|error| ShimError::Forwarded(format_error_chain(&error)))
 }
 
 /// Returns the executor's error message without the prefix that libcontainer adds.
@@ -76,18 +76,18 @@ fn strip_libcontainer_prefix(text: String) -> String {
 
 fn builder(
     dir: &ContainerDir,
-    runtime_id: &str,
+    oci_container_id: &str,
     executor: ConfiningExecutor,
     stdio: StdioFds,
 ) -> Result<ContainerBuilder, ShimError> {
-    ContainerBuilder::new(runtime_id.to_owned(), SyscallType::default())
+    ContainerBuilder::new(oci_container_id.to_owned(), SyscallType::default())
         .with_executor(executor)
         .with_stdin(stdio.stdin)
         .with_stdout(stdio.stdout)
         .with_stderr(stdio.stderr)
         .with_root_path(dir.join("rt"))
         .and_then(ContainerBuilder::validate_id)
-        .map_err(|error| ShimError::Reported(format_error_chain(&error)))
+        .map_err(|error| ShimError::Forwarded(format_error_chain(&error)))
 }
 
 /// Formats an error and its causes on one line, skipping causes that the text already contains. Also removes the NUL

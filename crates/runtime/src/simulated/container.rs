@@ -77,7 +77,7 @@ impl SimulatedContainer {
         *self.lifecycle.borrow()
     }
 
-    pub fn observed(&self) -> ObservedContainer {
+    pub fn to_observed(&self) -> ObservedContainer {
         let lifecycle = self.lifecycle();
         ObservedContainer {
             id: self.spec.id.clone(),

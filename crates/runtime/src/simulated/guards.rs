@@ -10,8 +10,9 @@ use crate::lease::now_ms;
 use crate::spec::ContainerId;
 
 impl SimulatedRuntime {
-    /// Kills the containers whose lease has expired. A background task normally does this for each container. This
-    /// method is for callers whose containers outlive the async runtime that created them.
+    /// Kills the containers whose lease has expired. A Tokio task normally does this for each container, but it ends
+    /// with the Tokio runtime that created the container. Callers whose containers outlive that Tokio runtime must call
+    /// this method instead.
     pub fn enforce_leases(&self) {
         for container in lock(&self.inner.containers).values() {
             self.inner.enforce_lease(container);
@@ -34,7 +35,7 @@ impl SimulatedRuntimeInner {
         let delay =
             lease.filter(|_| container.lifecycle().state.exit().is_none())?.next_check_delay();
         if delay.is_none() {
-            self.finish(container, None, Some(9), false);
+            self.record_exit(container, None, Some(9), false);
         }
         delay
     }

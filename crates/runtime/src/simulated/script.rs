@@ -8,9 +8,9 @@ use crate::spec::ContainerSpec;
 #[derive(Clone, Debug)]
 pub struct SimulationScript {
     /// Duration of each `create` call.
-    pub create_time: Duration,
+    pub create_duration: Duration,
     /// Duration of each `start` call.
-    pub start_time: Duration,
+    pub start_duration: Duration,
     /// Run time and exit code of each container. With `None`, containers run until they are stopped.
     pub exit_after: Option<(Duration, u8)>,
     /// Whether containers ignore all signals except SIGKILL.
@@ -22,8 +22,8 @@ pub struct SimulationScript {
 impl Default for SimulationScript {
     fn default() -> Self {
         Self {
-            create_time: Duration::ZERO,
-            start_time: Duration::ZERO,
+            create_duration: Duration::ZERO,
+            start_duration: Duration::ZERO,
             exit_after: None,
             ignore_stop: false,
             failures_per_thousand: 0,

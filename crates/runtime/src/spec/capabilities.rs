@@ -72,8 +72,8 @@ pub fn canonical_name(text: &str) -> Option<&'static str> {
     ALL.into_iter().find(|name| name.strip_prefix("CAP_") == Some(short))
 }
 
-/// Returns a container's capabilities. `available` is the bit mask of capabilities that this runtime can grant.
-pub fn for_container(options: &RuntimeOptions, available: u64) -> Vec<&'static str> {
+/// Returns a container's capabilities. `grantable_mask` has a bit for each capability that this runtime can grant.
+pub fn for_container(options: &RuntimeOptions, grantable_mask: u64) -> Vec<&'static str> {
     let canonical =
         |names: &[String]| names.iter().filter_map(|name| canonical_name(name)).collect::<Vec<_>>();
     let contains_all = |names: &[String]| names.iter().any(|name| name.eq_ignore_ascii_case("ALL"));
@@ -93,7 +93,7 @@ pub fn for_container(options: &RuntimeOptions, available: u64) -> Vec<&'static s
         names
     };
     names.retain(|name| {
-        ALL.iter().position(|known| known == name).is_some_and(|bit| available >> bit & 1 == 1)
+        ALL.iter().position(|known| known == name).is_some_and(|bit| grantable_mask >> bit & 1 == 1)
     });
     names.sort_unstable();
     names.dedup();

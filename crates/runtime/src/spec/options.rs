@@ -76,7 +76,8 @@ pub struct RuntimeOptions {
     /// Bind sources that were already validated. The mount fails if a component of such a path has become a symlink.
     #[serde(skip_serializing_if = "unset")]
     pub checked_binds: Vec<PathBuf>,
-    /// Host PID of a process whose PID, network and IPC namespaces the container joins instead of creating its own.
+    /// Makes this a toolbox (debug container): the host PID of a process in the target container, whose PID, network
+    /// and IPC namespaces this container joins instead of creating its own.
     #[serde(skip_serializing_if = "unset")]
     pub beside: Option<u32>,
     /// When this lease expires, the container is killed, together with its execs and all containers that joined its

@@ -39,7 +39,7 @@ async fn agent_process() {
     let Ok(state) = std::env::var(STATE_ENV) else { return };
     let var = |name| std::env::var(name).expect("set by the test");
     let mut config = EmbeddedConfig::with_base_dir(state.as_ref(), var(CGROUP_ENV));
-    config.shim = Some(SHIM.into());
+    config.shim_path = Some(SHIM.into());
     config.backend = var(BACKEND_ENV).parse().expect("backend");
     let runtime = EmbeddedRuntime::open(config).expect("open");
     runtime.recover().await.expect("recover");
@@ -63,7 +63,7 @@ async fn agent_process() {
 }
 
 async fn assert_recovers_after_kills(backend: OciBackend) {
-    let bench = EmbeddedBench::prepare(SHIM, backend);
+    let bench = EmbeddedBench::new_unopened(SHIM, backend);
     let layer = bench.image().layers[0].clone();
     let state = bench.config().state_dir.parent().expect("parent").to_owned();
     for delay_ms in KILL_DELAYS_MS {
@@ -90,7 +90,7 @@ async fn assert_recovers_after_kills(backend: OciBackend) {
         let runtime = bench.reopen();
         let start = std::time::Instant::now();
         let recovered = runtime.recover().await.expect("recover");
-        // The runtime's timeout for a stuck shim is longer than this bound, so this checks that no shim is stuck.
+        // Recovery waits 10 s for a stuck shim, so finishing sooner shows that no shim was stuck.
         assert!(start.elapsed() < Duration::from_secs(9), "recovery took {:?}", start.elapsed());
         assert!(
             recovered.iter().all(|container| container.state.exit().is_none() || container.id.as_str() == "new"),
@@ -120,7 +120,7 @@ async fn assert_recovers_after_kills(backend: OciBackend) {
             .map(|e| e.file_name())
             .collect();
         assert_eq!(remaining, ["old"], "after {delay_ms} ms");
-        bench.abandon();
+        bench.simulate_crash();
     }
     bench.clean_up().await;
 }

@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv6Addr};
 const IF_INET6_PATH: &str = "/proc/self/net/if_inet6";
 /// This flag and the following three are values of the kernel's `enum ifa_flags`.
 const TEMPORARY: u8 = 0x01;
-const FAILED: u8 = 0x08;
+const DAD_FAILED: u8 = 0x08;
 const DEPRECATED: u8 = 0x20;
 const TENTATIVE: u8 = 0x40;
 
@@ -19,8 +19,8 @@ const TENTATIVE: u8 = 0x40;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LocalIpv6 {
     ip: Ipv6Addr,
-    device: u32,
-    prefix: u32,
+    device_index: u32,
+    prefix_len: u32,
     flags: u8,
 }
 
@@ -32,7 +32,7 @@ impl LocalIpv6 {
         let prefix = u32::from_str_radix(fields.next()?, 16).ok()?;
         let _scope = fields.next()?;
         let flags = u8::from_str_radix(fields.next()?, 16).ok()?;
-        Some(Self { ip: ip.into(), device, prefix, flags })
+        Some(Self { ip: ip.into(), device_index: device, prefix_len: prefix, flags })
     }
 
     fn has_flag(&self, flag: u8) -> bool {
@@ -40,7 +40,7 @@ impl LocalIpv6 {
     }
 
     fn network(&self) -> u128 {
-        let host_bits = 128u32.saturating_sub(self.prefix);
+        let host_bits = 128u32.saturating_sub(self.prefix_len);
         self.ip.to_bits().checked_shr(host_bits).unwrap_or(0)
     }
 }
@@ -61,8 +61,8 @@ pub(super) fn prefer_permanent(ip: IpAddr, local: &[LocalIpv6]) -> IpAddr {
     let Some(temporary) = local.iter().find(is_temporary) else { return ip };
     let is_counterpart = |local: &&LocalIpv6| {
         let same_network =
-            local.device == temporary.device && local.network() == temporary.network();
-        same_network && !local.has_flag(TEMPORARY | FAILED | DEPRECATED | TENTATIVE)
+            local.device_index == temporary.device_index && local.network() == temporary.network();
+        same_network && !local.has_flag(TEMPORARY | DAD_FAILED | DEPRECATED | TENTATIVE)
     };
     local.iter().find(is_counterpart).map_or(ip, |local| local.ip.into())
 }

@@ -74,10 +74,10 @@ impl FakeHost {
             env_file: &self.path("env"),
             defaults: &self.path("defaults"),
             data_dir: &self.path("data"),
-            persistent: pairs(&[("CLUSTER_WORKER_NAME", self.name)]),
-            explicit: pairs(&[("CLUSTER_WORKER_NAME", self.name)]),
-            transient_names: &["CLUSTER_WORKER_JOIN"],
-            one_time: pairs(&[("CLUSTER_JOIN_TOKEN", "secret")]),
+            persistent_settings: pairs(&[("CLUSTER_WORKER_NAME", self.name)]),
+            explicit_settings: pairs(&[("CLUSTER_WORKER_NAME", self.name)]),
+            other_one_time_names: &["CLUSTER_WORKER_JOIN"],
+            one_time_settings: pairs(&[("CLUSTER_JOIN_TOKEN", "secret")]),
             read_state: &read_state,
             ready_timeout: timeout,
         };
@@ -290,8 +290,11 @@ fn certificate_received_during_rollback_is_kept() {
 
 #[test]
 fn queued_start_job_is_not_a_failure() {
-    let state =
-        |is_queued| UnitState { active: "inactive".into(), is_queued, ..Default::default() };
+    let state = |is_queued| UnitState {
+        active_state: "inactive".into(),
+        has_queued_job: is_queued,
+        ..Default::default()
+    };
     assert!(has_start_failed(&state(false), INACTIVE_TIMEOUT * 2));
     assert!(!has_start_failed(&state(true), INACTIVE_TIMEOUT * 2));
 }

@@ -11,19 +11,19 @@ mod worker;
 
 use crate::preflight::{DaemonRole, HostFacts, PreflightFinding, Severity};
 
-/// The definition of one check. Its name is stable, and its rationale (`why`) does not depend on the result.
+/// The definition of one check. Its name is stable, and its rationale does not depend on the result.
 struct PreflightCheck {
     name: &'static str,
     /// The role to which the check applies, or `None` for both roles.
     role: Option<DaemonRole>,
-    why: &'static str,
+    rationale: &'static str,
     /// Evaluates the check. Returns `None` if there is nothing to report.
     evaluate: fn(&HostFacts) -> Option<CheckVerdict>,
 }
 
 struct CheckVerdict {
     level: Severity,
-    seen: String,
+    observed: String,
     fix: String,
 }
 
@@ -35,218 +35,218 @@ const CHECKS: &[PreflightCheck] = &[
     PreflightCheck {
         name: "kernel",
         role: None,
-        why: "namespaces, overlay mounts and nftables of older kernels lack what is relied on",
+        rationale: "namespaces, overlay mounts and nftables of older kernels lack what is relied on",
         evaluate: common::kernel,
     },
     PreflightCheck {
         name: "capabilities",
         role: None,
-        why: "a worker makes namespaces, mounts, network devices and cgroups; a port below 1024 needs \
+        rationale: "a worker makes namespaces, mounts, network devices and cgroups; a port below 1024 needs \
               a right too",
         evaluate: common::capabilities,
     },
     PreflightCheck {
         name: "hostname",
         role: None,
-        why: "a node is called like its host unless told otherwise, and each name is taken once",
+        rationale: "a node is called like its host unless told otherwise, and each name is taken once",
         evaluate: common::node_name,
     },
     PreflightCheck {
         name: "state-folder",
         role: None,
-        why: "everything that must survive a restart is there; a full or read-only disk stops the daemon",
+        rationale: "everything that must survive a restart is there; a full or read-only disk stops the daemon",
         evaluate: common::data_dir,
     },
     PreflightCheck {
         name: "port",
         role: None,
-        why: "managers listen at 7100 for everybody, workers at 7101 for each other",
+        rationale: "managers listen at 7100 for everybody, workers at 7101 for each other",
         evaluate: common::port,
     },
     PreflightCheck {
         name: "open-port",
         role: None,
-        why: "managers and workers connect to each other; a firewall that closes the port cuts them off",
-        evaluate: common::open_port,
+        rationale: "managers and workers connect to each other; a firewall that closes the port cuts them off",
+        evaluate: common::port_not_firewalled,
     },
     PreflightCheck {
         name: "metrics-port",
         role: None,
-        why: "Prometheus reads workers at 7104 and managers at 7105, once `clusterctl metrics config` has run",
+        rationale: "Prometheus reads workers at 7104 and managers at 7105, once `clusterctl metrics config` has run",
         evaluate: metrics::port,
     },
     PreflightCheck {
         name: "selinux",
         role: None,
-        why: "SELinux decides by a file's type what systemd may start",
+        rationale: "SELinux decides by a file's type what systemd may start",
         evaluate: common::selinux,
     },
     PreflightCheck {
         name: "file-limit",
         role: None,
-        why: "every session and every connection through the mesh is an open file",
+        rationale: "every session and every connection through the mesh is an open file",
         evaluate: common::file_limits,
     },
     PreflightCheck {
         name: "managers",
         role: None,
-        why: "a machine joins through a manager, and then keeps a session with one",
+        rationale: "a machine joins through a manager, and then keeps a session with one",
         evaluate: common::managers,
     },
     PreflightCheck {
         name: "distance",
         role: MANAGER,
-        why: "each write waits for a majority of the managers, and a leader that answers late is replaced",
+        rationale: "each write waits for a majority of the managers, and a leader that answers late is replaced",
         evaluate: common::manager_latency,
     },
     PreflightCheck {
         name: "clock-skew",
         role: None,
-        why: "certificates have dates: managers refuse a machine whose clock is half an hour off",
+        rationale: "certificates have dates: managers refuse a machine whose clock is half an hour off",
         evaluate: common::clock_skew,
     },
     PreflightCheck {
         name: "clock-sync",
         role: None,
-        why: "clocks that nobody keeps drift apart, and with them logs, schedules and certificates",
+        rationale: "clocks that nobody keeps drift apart, and with them logs, schedules and certificates",
         evaluate: common::clock_sync,
     },
     PreflightCheck {
         name: "devices",
         role: WORKER,
-        why: "each container has a veth pair on a bridge",
+        rationale: "each container has a veth pair on a bridge",
         evaluate: network::devices,
     },
     PreflightCheck {
         name: "nft",
         role: WORKER,
-        why: "containers reach the world through nftables' masquerading, and are shielded by it",
+        rationale: "containers reach the world through nftables' masquerading, and are shielded by it",
         evaluate: network::nft,
     },
     PreflightCheck {
         name: "ip-forward",
         role: WORKER,
-        why: "packets between containers and other machines are forwarded ones",
+        rationale: "packets between containers and other machines are forwarded ones",
         evaluate: network::forwarding,
     },
     PreflightCheck {
         name: "rp-filter",
         role: WORKER,
-        why: "a strict reverse path filter drops answers that come in over another device",
+        rationale: "a strict reverse path filter drops answers that come in over another device",
         evaluate: network::reverse_path,
     },
     PreflightCheck {
         name: "forward-policy",
         role: WORKER,
-        why: "an accept of ours cannot overrule another table's drop: containers would be cut off",
+        rationale: "an accept of ours cannot overrule another table's drop: containers would be cut off",
         evaluate: network::forward_policy,
     },
     PreflightCheck {
         name: "host-ports",
         role: WORKER,
-        why: "containers reach services that are published here through ports of this machine",
+        rationale: "containers reach services that are published here through ports of this machine",
         evaluate: network::host_ports,
     },
     PreflightCheck {
         name: "route-ports",
         role: WORKER,
-        why: "once a service has a route, every worker answers for it on ports 80 and 443",
+        rationale: "once a service has a route, every worker answers for it on ports 80 and 443",
         evaluate: routes::ports,
     },
     PreflightCheck {
         name: "tunnel-ports",
         role: WORKER,
-        why: "containers of different workers reach each other through tunnels, VXLAN and WireGuard",
+        rationale: "containers of different workers reach each other through tunnels, VXLAN and WireGuard",
         evaluate: network::tunnel_ports,
     },
     PreflightCheck {
         name: "name-servers",
         role: WORKER,
-        why: "containers ask the machine's name servers, except those on its own loopback",
+        rationale: "containers ask the machine's name servers, except those on its own loopback",
         evaluate: network::name_servers,
     },
     PreflightCheck {
         name: "iptables-legacy",
         role: WORKER,
-        why: "rules of the old iptables are not listed by nft and may drop packets unseen",
+        rationale: "rules of the old iptables are not listed by nft and may drop packets unseen",
         evaluate: network::iptables_legacy,
     },
     PreflightCheck {
         name: "subnet",
         role: WORKER,
-        why: "addresses of containers must lead nowhere else from this machine",
+        rationale: "addresses of containers must lead nowhere else from this machine",
         evaluate: network::subnet,
     },
     PreflightCheck {
         name: "port-range",
         role: WORKER,
-        why: "an outgoing connection may sit on a port that a service is to be published at",
+        rationale: "an outgoing connection may sit on a port that a service is to be published at",
         evaluate: network::port_range,
     },
     PreflightCheck {
         name: "cgroup",
         role: WORKER,
-        why: "limits of memory, processors and processes are set by cgroups",
+        rationale: "limits of memory, processors and processes are set by cgroups",
         evaluate: worker::cgroup,
     },
     PreflightCheck {
         name: "overlay",
         role: WORKER,
-        why: "a container's root is an overlay of its image's layers in the state folder",
+        rationale: "a container's root is an overlay of its image's layers in the state folder",
         evaluate: worker::overlay,
     },
     PreflightCheck {
         name: "xattr",
         role: WORKER,
-        why: "file capabilities and deletions in image layers are extended attributes",
+        rationale: "file capabilities and deletions in image layers are extended attributes",
         evaluate: worker::xattr,
     },
     PreflightCheck {
         name: "rsync",
         role: WORKER,
-        why: "data of volumes gets to other nodes by it, when a node is drained for example",
+        rationale: "data of volumes gets to other nodes by it, when a node is drained for example",
         evaluate: volumes::rsync,
     },
     PreflightCheck {
         name: "loop",
         role: WORKER,
-        why: "a volume with a size is a file system in a file, mounted through a loop device",
+        rationale: "a volume with a size is a file system in a file, mounted through a loop device",
         evaluate: volumes::loop_devices,
     },
     PreflightCheck {
         name: "btrfs",
         role: WORKER,
-        why: "snapshots and second copies of volumes are made by it",
+        rationale: "snapshots and second copies of volumes are made by it",
         evaluate: volumes::btrfs,
     },
     PreflightCheck {
         name: "restic",
         role: None,
-        why: "backups of volumes and of the managers' state are made by it",
+        rationale: "backups of volumes and of the managers' state are made by it",
         evaluate: volumes::restic,
     },
     PreflightCheck {
         name: "pids-limit",
         role: WORKER,
-        why: "all containers' processes and threads share the machine's numbers",
+        rationale: "all containers' processes and threads share the machine's numbers",
         evaluate: worker::pids,
     },
     PreflightCheck {
         name: "inotify",
         role: WORKER,
-        why: "programs in containers that watch files share one allowance for each user",
+        rationale: "programs in containers that watch files share one allowance for each user",
         evaluate: worker::inotify,
     },
     PreflightCheck {
         name: "map-count",
         role: WORKER,
-        why: "search engines such as Elasticsearch do not start with less than 262144",
+        rationale: "search engines such as Elasticsearch do not start with less than 262144",
         evaluate: worker::map_count,
     },
     PreflightCheck {
         name: "memory-reclaim",
         role: WORKER,
-        why: "a task that writes files faster than the disk stores them is killed at its memory limit",
+        rationale: "a task that writes files faster than the disk stores them is killed at its memory limit",
         evaluate: worker::memory_reclaim,
     },
 ];
@@ -256,8 +256,8 @@ pub fn evaluate(facts: &HostFacts) -> Vec<PreflightFinding> {
     let checks = CHECKS.iter().filter(|check| check.role.is_none_or(|role| role == facts.role));
     checks
         .filter_map(|check| {
-            let CheckVerdict { level, seen, fix } = (check.evaluate)(facts)?;
-            let (name, why) = (check.name, check.why);
+            let CheckVerdict { level, observed: seen, fix } = (check.evaluate)(facts)?;
+            let (name, why) = (check.name, check.rationale);
             Some(PreflightFinding { name, role: facts.role, level, seen, why, fix })
         })
         .collect()
@@ -269,11 +269,15 @@ pub fn check_names() -> impl Iterator<Item = &'static str> {
 }
 
 fn ok(seen: impl Into<String>) -> Option<CheckVerdict> {
-    Some(CheckVerdict { level: Severity::Ok, seen: seen.into(), fix: String::new() })
+    Some(CheckVerdict { level: Severity::Ok, observed: seen.into(), fix: String::new() })
 }
 
-fn issue(level: Severity, seen: impl Into<String>, fix: impl Into<String>) -> Option<CheckVerdict> {
-    Some(CheckVerdict { level, seen: seen.into(), fix: fix.into() })
+fn problem_verdict(
+    level: Severity,
+    seen: impl Into<String>,
+    fix: impl Into<String>,
+) -> Option<CheckVerdict> {
+    Some(CheckVerdict { level, observed: seen.into(), fix: fix.into() })
 }
 
 #[cfg(test)]

@@ -18,13 +18,13 @@ pub struct HostFacts {
     pub kernel: String,
     /// Bit mask of the effective capabilities.
     pub capabilities: u64,
-    pub name: String,
+    pub node_name: String,
     pub data_dir: DataDirFacts,
     pub port: PortProbe,
     /// State of the role's default metrics port.
     pub metrics_port: PortProbe,
     /// Firewall rules that drop required traffic.
-    pub firewall_blocks: Result<Vec<FirewallBlocker>, String>,
+    pub firewall_blockers: Result<Vec<FirewallBlocker>, String>,
     /// `None` if the kernel has no SELinux.
     pub selinux: Option<SelinuxStatus>,
     pub file_limits: FileLimits,
@@ -44,7 +44,7 @@ pub struct WorkerFacts {
     /// created.
     pub bridge_probe: Result<NetworkDryRun, String>,
     /// Result of the router probe that the worker also runs at start-up. `None` for a worker without a router.
-    pub router: Option<Result<(), String>>,
+    pub router_probe: Option<Result<(), String>>,
     pub nft_version: Result<String, String>,
     pub bridge: String,
     /// The iptables-legacy tables that are loaded in addition to nftables.
@@ -56,27 +56,27 @@ pub struct WorkerFacts {
     pub subnet: Subnet,
     pub routes: Result<Vec<LocalRoute>, String>,
     pub cgroup: CgroupLayout,
-    pub overlay: Result<(), String>,
-    pub xattr: Result<(), String>,
+    pub overlay_probe: Result<(), String>,
+    pub xattr_probe: Result<(), String>,
     /// First and last ephemeral port (`ip_local_port_range`).
-    pub local_ports: Option<(u16, u16)>,
+    pub ephemeral_ports: Option<(u16, u16)>,
     pub reserved_ports: String,
     pub pids_max: Option<u64>,
     pub inotify_instances: Option<u64>,
     /// Maximum number of memory mappings for each process (`vm.max_map_count`).
-    pub map_count: Option<u64>,
+    pub max_map_count: Option<u64>,
     /// Whether the kernel reclaims memory with the multi-generational LRU.
     pub multi_gen_lru: bool,
     /// State of ports 80 and 443, which ingress uses for routes.
     pub route_ports: Vec<PortProbe>,
     /// Firewall rules that block external clients from ports 80 and 443.
-    pub route_firewall_blocks: Vec<FirewallBlocker>,
+    pub route_firewall_blockers: Vec<FirewallBlocker>,
     /// Whether rsync is installed. It is needed to move volumes to other nodes.
-    pub rsync: bool,
+    pub has_rsync: bool,
     /// Result of mounting an ext4 test image on a loop device.
-    pub ext4: ImageProbe,
+    pub ext4_probe: ImageProbe,
     /// Result of mounting a btrfs test image on a loop device.
-    pub btrfs: ImageProbe,
+    pub btrfs_probe: ImageProbe,
     /// The DNS servers that containers will use.
     pub name_servers: Vec<IpAddr>,
 }
@@ -108,7 +108,7 @@ pub struct DataDirFacts {
     pub no_exec: bool,
     pub free_bytes: u64,
     /// Result of creating and removing a scratch directory.
-    pub writable: Result<(), String>,
+    pub write_probe: Result<(), String>,
 }
 
 #[derive(Clone, Debug)]
@@ -135,7 +135,7 @@ pub struct PortOwner {
 impl PortOwner {
     /// Returns whether the process is the role's daemon, or the traffic process, a helper of the worker that holds its
     /// published ports.
-    pub fn belongs_to(&self, role: DaemonRole) -> bool {
+    pub fn is_daemon_of(&self, role: DaemonRole) -> bool {
         self.command == role.binary_name()
             || (role == DaemonRole::Worker && self.command == "cluster-traffic")
     }
@@ -186,9 +186,9 @@ pub struct SysctlState {
 #[derive(Clone, Debug, Default)]
 pub struct ReversePathFilter {
     /// Uplink devices with strict reverse path filtering, whether set on the device or through `all`.
-    pub strict: Vec<String>,
+    pub strict_devices: Vec<String>,
     /// Number of devices that have a default route.
-    pub uplinks: usize,
+    pub uplink_count: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -203,14 +203,14 @@ pub enum CgroupLayout {
 pub struct UnifiedCgroup {
     /// The inspected cgroup directory: the worker's parent cgroup or its nearest existing ancestor.
     pub dir: PathBuf,
-    pub available: BTreeSet<String>,
+    pub available_controllers: BTreeSet<String>,
     /// Controllers that are already enabled for child cgroups (`cgroup.subtree_control`).
-    pub enabled: BTreeSet<String>,
+    pub enabled_controllers: BTreeSet<String>,
     /// Result of creating and removing a scratch cgroup.
-    pub creatable: Result<(), String>,
+    pub create_probe: Result<(), String>,
     /// Whether more controllers can be enabled: `cgroup.subtree_control` is writable, and the cgroup either is the
     /// host's root cgroup or contains no processes.
-    pub can_enable: bool,
+    pub can_enable_controllers: bool,
     /// Mount points of the cgroup v1 hierarchies that are also mounted.
     pub v1_mounts: Vec<PathBuf>,
 }

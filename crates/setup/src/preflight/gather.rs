@@ -46,11 +46,11 @@ pub async fn gather_common(options: &PreflightOptions) -> HostFacts {
         role: options.role,
         kernel: read_trimmed("/proc/sys/kernel/osrelease").unwrap_or_default(),
         capabilities: effective_capabilities().unwrap_or(0),
-        name: name.unwrap_or_default(),
+        node_name: name.unwrap_or_default(),
         data_dir,
         port: port::probe(options.listen, options.port),
         metrics_port: port::probe(options.listen, metrics_port),
-        firewall_blocks,
+        firewall_blockers: firewall_blocks,
         selinux: selinux::probe(options.role),
         file_limits: FileLimits {
             nr_open: read_number("/proc/sys/fs/nr_open"),
@@ -71,7 +71,7 @@ async fn gather_worker(options: &PreflightOptions, dir: &Path) -> WorkerFacts {
     let smaller = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
     WorkerFacts {
         bridge_probe: network.bridge_probe,
-        router: network.router,
+        router_probe: network.router_probe,
         nft_version: network.nft_version,
         bridge: options.bridge.clone(),
         legacy_tables: network.legacy_tables,
@@ -81,9 +81,9 @@ async fn gather_worker(options: &PreflightOptions, dir: &Path) -> WorkerFacts {
         subnet: options.subnet,
         routes: network.routes,
         cgroup: cgroup::probe(&options.cgroup_parent),
-        overlay,
-        xattr,
-        local_ports: network.local_ports,
+        overlay_probe: overlay,
+        xattr_probe: xattr,
+        ephemeral_ports: network.ephemeral_ports,
         reserved_ports: read_trimmed("/proc/sys/net/ipv4/ip_local_reserved_ports")
             .unwrap_or_default(),
         pids_max: smaller(
@@ -91,13 +91,13 @@ async fn gather_worker(options: &PreflightOptions, dir: &Path) -> WorkerFacts {
             read_number("/proc/sys/kernel/threads-max"),
         ),
         inotify_instances: read_number("/proc/sys/fs/inotify/max_user_instances"),
-        map_count: read_number("/proc/sys/vm/max_map_count"),
+        max_map_count: read_number("/proc/sys/vm/max_map_count"),
         multi_gen_lru: multi_gen_lru().unwrap_or(false),
         route_ports: ROUTE_PORTS.map(|number| port::probe(options.listen, number)).into(),
-        route_firewall_blocks: network::public_port_blocks(options, &ROUTE_PORTS).await,
-        rsync: command_succeeds("rsync", "--version").await,
-        ext4: images::probe_image(dir, "ext4").await,
-        btrfs: images::probe_image(dir, "btrfs").await,
+        route_firewall_blockers: network::public_port_blockers(options, &ROUTE_PORTS).await,
+        has_rsync: command_succeeds("rsync", "--version").await,
+        ext4_probe: images::probe_image(dir, "ext4").await,
+        btrfs_probe: images::probe_image(dir, "btrfs").await,
         name_servers: network::name_servers(
             &read_trimmed("/etc/resolv.conf").unwrap_or_default(),
             &read_trimmed("/run/systemd/resolve/resolv.conf").unwrap_or_default(),
@@ -178,7 +178,7 @@ mod tests {
         let facts = gather(&options).await;
         assert!(facts.kernel.contains('.'), "{facts:?}");
         assert_eq!(facts.data_dir.nearest_existing, dir.path());
-        assert_eq!(facts.data_dir.writable, Ok(()));
+        assert_eq!(facts.data_dir.write_probe, Ok(()));
         assert!(facts.managers.iter().all(|manager| manager.rtt.is_err()), "{facts:?}");
         assert!(facts.worker.is_some());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "a scratch directory was left");

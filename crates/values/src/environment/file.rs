@@ -10,7 +10,7 @@ use super::{check_key, key_of};
 /// A variable and its line number.
 #[derive(Debug, PartialEq, Eq)]
 pub struct EnvLine {
-    pub number: usize,
+    pub line_number: usize,
     /// The variable, as `KEY=VALUE` or only `KEY`.
     pub pair: String,
     pub warning: Option<EnvWarning>,
@@ -19,19 +19,19 @@ pub struct EnvLine {
 /// A probable mistake in a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EnvWarning {
-    Quotes,
-    Comment,
+    QuotedValue,
+    InlineComment,
     TrailingSpace,
-    Variable,
+    UnexpandedVariable,
 }
 
 impl fmt::Display for EnvWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Quotes => "the quotes are part of the value, as with `docker run`; leave them out",
-            Self::Comment => "what begins with # is part of the value, as with `docker run`; give it a line of its own",
+            Self::QuotedValue => "the quotes are part of the value, as with `docker run`; leave them out",
+            Self::InlineComment => "what begins with # is part of the value, as with `docker run`; give it a line of its own",
             Self::TrailingSpace => "the value ends with a blank; remove it",
-            Self::Variable => "${…} is not expanded; write the value itself",
+            Self::UnexpandedVariable => "${…} is not expanded; write the value itself",
         })
     }
 }
@@ -54,22 +54,22 @@ fn parse_line(number: usize, line: &str) -> Result<EnvLine, String> {
         return if key.contains(char::is_whitespace) {
             Err(format!("`{}` is not KEY=VALUE; write for example A=1", excerpt(key)))
         } else {
-            Ok(EnvLine { number, pair: key.to_owned(), warning: None })
+            Ok(EnvLine { line_number: number, pair: key.to_owned(), warning: None })
         };
     };
     check_key(key, value)?;
-    Ok(EnvLine { number, pair: line.to_owned(), warning: detect_warning(value) })
+    Ok(EnvLine { line_number: number, pair: line.to_owned(), warning: detect_warning(value) })
 }
 
 fn detect_warning(value: &str) -> Option<EnvWarning> {
     if value.starts_with(['"', '\'']) {
-        Some(EnvWarning::Quotes)
+        Some(EnvWarning::QuotedValue)
     } else if value.contains(" #") || value.contains("\t#") {
-        Some(EnvWarning::Comment)
+        Some(EnvWarning::InlineComment)
     } else if value.ends_with(char::is_whitespace) {
         Some(EnvWarning::TrailingSpace)
     } else if value.split("${").skip(1).any(|rest| rest.contains('}')) {
-        Some(EnvWarning::Variable)
+        Some(EnvWarning::UnexpandedVariable)
     } else {
         None
     }
@@ -84,7 +84,7 @@ pub fn summarize_warnings(lines: &[EnvLine]) -> Vec<String> {
         let mut affected = lines.iter().filter(|line| line.warning == Some(kind));
         let first = affected
             .next()
-            .map(|line| format!("line {} ({})", line.number, excerpt(key_of(&line.pair))));
+            .map(|line| format!("line {} ({})", line.line_number, excerpt(key_of(&line.pair))));
         let more = match affected.count() {
             0 => String::new(),
             1 => " and another".to_owned(),
@@ -112,14 +112,14 @@ mod tests {
             ("A=x y", "A=x y", None),
             ("A=a#b", "A=a#b", None),
             ("A= 1", "A= 1", None),
-            ("A=\"x y\"", "A=\"x y\"", Some(EnvWarning::Quotes)),
-            ("A='x'", "A='x'", Some(EnvWarning::Quotes)),
-            ("A=one # note", "A=one # note", Some(EnvWarning::Comment)),
+            ("A=\"x y\"", "A=\"x y\"", Some(EnvWarning::QuotedValue)),
+            ("A='x'", "A='x'", Some(EnvWarning::QuotedValue)),
+            ("A=one # note", "A=one # note", Some(EnvWarning::InlineComment)),
             ("A=1 ", "A=1 ", Some(EnvWarning::TrailingSpace)),
-            ("A=${HOME}/x", "A=${HOME}/x", Some(EnvWarning::Variable)),
+            ("A=${HOME}/x", "A=${HOME}/x", Some(EnvWarning::UnexpandedVariable)),
         ] {
             let parsed = parse_lines(line).unwrap();
-            assert_eq!(parsed, [EnvLine { number: 1, pair: pair.into(), warning }], "{line}");
+            assert_eq!(parsed, [EnvLine { line_number: 1, pair: pair.into(), warning }], "{line}");
         }
         assert_eq!(parse_lines("# a\n\n  # b\n").unwrap(), []);
     }

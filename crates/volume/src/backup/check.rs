@@ -8,7 +8,7 @@ use cluster_model::volume::backups::{BackupMethod, CHECK_SUBSETS};
 use cluster_pb::dispatcher::v1 as pb;
 use nix::sys::statvfs::statvfs;
 
-use super::damage::{mark_on_damage, recheck};
+use super::damage::{clear_marker_if_intact, mark_on_damage};
 use super::error::BackupError;
 use super::{BackupJob, DUMP_FILE_NAME, cleanup, find_backup, repository_from_pb, source};
 use crate::unwind::blocking;
@@ -17,7 +17,7 @@ use crate::unwind::blocking;
 const RESERVED_BYTES: u64 = 200 << 20;
 
 impl BackupJob {
-    pub(super) async fn check(&self, item: &pb::BackUpPart) -> Result<(), BackupError> {
+    pub(super) async fn check_repository(&self, item: &pb::BackUpPart) -> Result<(), BackupError> {
         let repository =
             repository_from_pb(&self.volumes.node, item.repository.as_ref())?.0.with_low_priority();
         // Listing the snapshots fails fast if the target is unreachable.
@@ -25,13 +25,13 @@ impl BackupJob {
         let subset = item.subset.clamp(1, CHECK_SUBSETS);
         let checking = Box::pin(repository.check(subset, CHECK_SUBSETS));
         self.until_cancelled(mark_on_damage(&repository, item, checking)).await?;
-        self.until_cancelled(Box::pin(recheck(&repository, item))).await?;
+        self.until_cancelled(Box::pin(clear_marker_if_intact(&repository, item))).await?;
         // Pruning also frees the data that interrupted backups left behind.
         let pruned = self.until_cancelled(repository.prune()).await;
         pruned.map_err(|error| error.context("no damage was found, but unused data stays"))
     }
 
-    pub(super) async fn verify(&self, item: &pb::BackUpPart) -> Result<(), BackupError> {
+    pub(super) async fn trial_restore(&self, item: &pb::BackUpPart) -> Result<(), BackupError> {
         let node = &self.volumes.node;
         let (repository, host) = repository_from_pb(node, item.repository.as_ref())?;
         let scratch = cleanup::scratch_dir(&node.dirs, self.ticket);
@@ -40,9 +40,10 @@ impl BackupJob {
         let restoring = async {
             let found = self.until_cancelled(find_backup(&repository, host, &item.newest)).await;
             if found.is_err() {
-                // A repair of the repository may have removed this backup. Newer backups are reported as failed while
-                // the damage marker exists, so the marker must be rechecked here.
-                self.until_cancelled(Box::pin(recheck(&repository, item))).await?;
+                // A repair of the repository may have removed the backup that was looked for. The repair does not
+                // remove the damage marker, which makes every new backup count as failed, so the marker must be
+                // rechecked although this job fails.
+                self.until_cancelled(Box::pin(clear_marker_if_intact(&repository, item))).await?;
             }
             let (backup, method) = found?;
             if method == BackupMethod::Dump {
@@ -53,7 +54,7 @@ impl BackupJob {
                 return if backup.bytes == 0 || backup.bytes == bytes {
                     Ok(())
                 } else {
-                    Err(BackupError::WrongSize {
+                    Err(BackupError::DumpSizeMismatch {
                         id: backup.id,
                         expected: backup.bytes,
                         found: bytes,
@@ -66,16 +67,17 @@ impl BackupJob {
             self.until_cancelled(mark_on_damage(&repository, item, reading)).await?;
             let Some(limit) = volume_capacity(item) else { return Ok(()) };
             let files = scratch.join(cluster_restic::SNAPSHOT_DIR_NAME);
-            let needed = blocking(move || Ok(source::tree_size(&files).without_holes)).await?;
+            let needed = blocking(move || Ok(source::tree_size(&files).allocated_bytes)).await?;
             if needed > limit {
                 let advice = larger_size_advice(item.from.as_ref(), needed);
-                return Err(BackupError::VerifiedTooLarge { id: backup.id, advice });
+                return Err(BackupError::BackupExceedsVolume { id: backup.id, advice });
             }
             Ok(())
         };
         let mut restored = Box::pin(restoring).await;
         if restored.is_ok() {
-            restored = self.until_cancelled(Box::pin(recheck(&repository, item))).await;
+            restored =
+                self.until_cancelled(Box::pin(clear_marker_if_intact(&repository, item))).await;
         }
         if let Err(error) = blocking(move || cleanup::remove_dir_if_exists(&scratch)).await {
             tracing::warn!(

@@ -22,7 +22,7 @@ pub fn scratch_dir(dirs: &VolumeDirs, ticket: u64) -> PathBuf {
 }
 
 fn scratch_root(dirs: &VolumeDirs) -> PathBuf {
-    dirs.backups().join("scratch")
+    dirs.backups_dir().join("scratch")
 }
 
 /// Removes expired journal entries, and the scratch directories and backup snapshots of all but the active tickets.
@@ -35,8 +35,9 @@ pub fn remove_leftovers(volumes: &LocalVolumes, active_tickets: &[u64]) -> io::R
     }
     journal::remove_expired(dirs)?;
     let copies_of = |volume: &PathBuf| list_dir(volume).unwrap_or_default();
-    for copy_dir in list_dir(&dirs.parts())?.iter().flat_map(copies_of) {
-        // In a copy that is not on btrfs, a directory named `backup` is user data.
+    for copy_dir in list_dir(&dirs.parts_dir())?.iter().flat_map(copies_of) {
+        // Only a btrfs copy has backup snapshots. In any other copy, a directory named `backup` is user data, and must
+        // not be deleted.
         if !copy_dir.is_dir()
             || volumes.node.file_systems.kind(&copy_dir).ok().flatten()
                 != Some(FileSystemKind::Btrfs)

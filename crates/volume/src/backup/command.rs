@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cluster_daemon::error_chain;
 use cluster_model::TaskId;
-use cluster_restic::{ResticError, ResticRepository, SnapshotLabel};
+use cluster_restic::{NewSnapshotMetadata, ResticError, ResticRepository};
 use cluster_runtime::{ExecExit, ExecSession, ExecSpec, Signal};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::oneshot;
@@ -42,7 +42,7 @@ pub async fn store_dump(
     task: &str,
     command_line: &str,
     repository: &ResticRepository,
-    label: SnapshotLabel<'_>,
+    label: NewSnapshotMetadata<'_>,
 ) -> Result<(String, u64), BackupError> {
     let ExecSession { stdout, stderr, exit, .. } =
         DumpCommand::start(node, task, command_line, false).await?.session;
@@ -50,7 +50,7 @@ pub async fn store_dump(
     let (outcome_tx, command_outcome) = oneshot::channel();
     let writing = async {
         let forwarding = async {
-            forward(stdout, &mut dump, BACKUP_IDLE_TIMEOUT).await?;
+            copy_until_eof(stdout, &mut dump, BACKUP_IDLE_TIMEOUT).await?;
             timeout(BACKUP_IDLE_TIMEOUT, exit)
                 .await
                 .map_err(|_| BackupError::IdleTimeout(BACKUP_IDLE_TIMEOUT))
@@ -77,10 +77,14 @@ impl DumpCommand {
         command_line: &str,
         needs_stdin: bool,
     ) -> Result<Self, BackupError> {
-        let task: TaskId = task.parse().map_err(|_| BackupError::NoTask)?;
+        let task: TaskId = task.parse().map_err(|_| BackupError::NoRunningTask)?;
         let spec = ExecSpec::new(["/bin/sh", "-c", SHELL_SCRIPT, "sh", command_line]);
-        let spec =
-            ExecSpec { stdin: needs_stdin, kill_descendants: true, reap_descendants: true, ..spec };
+        let spec = ExecSpec {
+            attach_stdin: needs_stdin,
+            kill_descendants: true,
+            reap_descendants: true,
+            ..spec
+        };
         let container = container_id(task);
         match timeout(START_TIMEOUT, node.runtime.exec(&container, spec)).await {
             Ok(Ok(session)) => Ok(Self { session, has_exited: false }),
@@ -99,9 +103,9 @@ impl DumpCommand {
         let (mut sink, dump) = tokio::io::duplex(CHUNK_BYTES);
         let fetching = async move { repository.dump(id, DUMP_FILE_NAME, &mut sink).await };
         let feeding = async {
-            let input = stdin.as_mut().ok_or(BackupError::NoInput)?;
+            let input = stdin.as_mut().ok_or(BackupError::StdinUnavailable)?;
             let consumed_all =
-                match tokio::join!(fetching, forward(dump, input, RESTORE_IDLE_TIMEOUT)) {
+                match tokio::join!(fetching, copy_until_eof(dump, input, RESTORE_IDLE_TIMEOUT)) {
                     (Ok(_) | Err(ResticError::Stream(_)), forwarded) => forwarded?,
                     (Err(error), _) => return Err(BackupError::from(error)),
                 };
@@ -138,7 +142,7 @@ impl DumpCommand {
 }
 
 /// Copies `from` to `to` until end of file. Returns false if `to` stopped accepting data before that.
-async fn forward(
+async fn copy_until_eof(
     mut from: impl AsyncRead + Unpin,
     to: &mut (impl AsyncWrite + Unpin),
     idle_timeout: Duration,

@@ -9,7 +9,8 @@ use cluster_model::volume::restore::ASIDE_RETENTION_MS;
 use cluster_pb::control::v1::Backup;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_restic::{
-    ResticError, ResticRepository, ResticSnapshot, SnapshotLabel, SnapshotRetention, check_mounted,
+    NewSnapshotMetadata, ResticError, ResticRepository, ResticSnapshot, SnapshotRetention,
+    check_mounted,
 };
 use futures::FutureExt as _;
 
@@ -44,17 +45,20 @@ impl BackupJob {
         item: &pb::BackUpPart,
         created: &mut Option<Backup>,
     ) -> Result<(), BackupError> {
-        let mut opened = Box::pin(self.open(item)).await?;
+        let mut opened = Box::pin(self.open_repository(item)).await?;
         let stored = Box::pin(self.upload(item, &mut opened, None)).await?;
         Box::pin(self.finalize(item, opened, stored, created)).await
     }
 
     /// Opens the repository, or creates it if this is its first backup.
-    pub(super) async fn open(&self, item: &pb::BackUpPart) -> Result<OpenRepository, BackupError> {
+    pub(super) async fn open_repository(
+        &self,
+        item: &pb::BackUpPart,
+    ) -> Result<OpenRepository, BackupError> {
         let node = &self.volumes.node;
         let (repository, host) = repository_from_pb(node, item.repository.as_ref())?;
         let repository = if item.stopped { repository } else { repository.with_low_priority() };
-        if let Some(dir) = repository.target().path() {
+        if let Some(dir) = repository.target().local_path() {
             let with_backups = directory_with_backups(dir, item).map(Path::to_owned);
             let (dir, name) = (dir.to_owned(), node.name.clone());
             let check = move || check_mounted(&dir, with_backups.as_deref(), &name);
@@ -62,10 +66,12 @@ impl BackupJob {
         }
         let target = repository.target().clone();
         self.until_cancelled(blocking(move || target.check_persistent())).await?;
-        let listed = self.until_cancelled(repository.open()).await;
+        let listed = self.until_cancelled(repository.open_or_init()).await;
         // The keys are shared even if opening failed, because the repository may lack this worker's password.
-        self.until_cancelled(super::ownership::share_keys(&repository).map(Ok::<_, BackupError>))
-            .await?;
+        self.until_cancelled(
+            super::ownership::grant_managers_key_access(&repository).map(Ok::<_, BackupError>),
+        )
+        .await?;
         let existing = listed?;
         Ok(OpenRepository { repository, host: host.to_owned(), existing })
     }
@@ -83,10 +89,12 @@ impl BackupJob {
             Err(error) if error.is_target_full() => Box::new(error),
             other => return other,
         };
-        match self.until_cancelled(free_space(repository, host, item, existing)).await {
+        match self.until_cancelled(free_target_space(repository, host, item, existing)).await {
             Ok(true) => {}
-            Ok(false) => return Err(BackupError::StillFull(upload)),
-            Err(error) => return Err(BackupError::FreeSpace { upload, source: Box::new(error) }),
+            Ok(false) => return Err(BackupError::TargetFull(upload)),
+            Err(error) => {
+                return Err(BackupError::TargetCleanupFailed { upload, source: Box::new(error) });
+            }
         }
         *existing = self.until_cancelled(repository.snapshots()).await?;
         Box::pin(self.store(item, repository, host, member)).await
@@ -102,10 +110,10 @@ impl BackupJob {
     ) -> Result<(), BackupError> {
         let OpenRepository { repository, host, existing } = opened;
         let (host, StoredBackup { id, size, method }) = (host.as_str(), stored);
-        if damage::is_marked(&existing) {
+        if damage::has_damage_marker(&existing) {
             return Err(BackupError::StoredInDamagedRepository {
                 id,
-                remedy: damage::remedy(&repository, item),
+                remedy: damage::recovery_hint(&repository, item),
             });
         }
         let name = method.name().to_owned();
@@ -116,17 +124,18 @@ impl BackupJob {
         let Some(limit) = volume_capacity(item).filter(|_| method != BackupMethod::Dump) else {
             return Ok(());
         };
-        // Managers retry a failed backup every few minutes, so only the first oversized backup reports an error.
-        let previous =
+        // Managers retry a failed backup every few minutes. To avoid an endless series of retries, the size is not
+        // reported as an error if the previous backup was already too large.
+        let previous_backup =
             existing.iter().rfind(|snapshot| snapshot.host == host && !snapshot.is_set_aside);
-        if size.bytes <= limit || previous.is_some_and(|snapshot| snapshot.bytes > limit) {
+        if size.bytes <= limit || previous_backup.is_some_and(|snapshot| snapshot.bytes > limit) {
             return Ok(());
         }
         let has_holes = self.until_cancelled(repository.supports_sparse_restore()).await?;
-        let needed = if has_holes { size.without_holes } else { size.bytes };
+        let needed = if has_holes { size.allocated_bytes } else { size.bytes };
         if needed > limit {
             let advice = larger_size_advice(item.from.as_ref(), needed);
-            return Err(BackupError::StoredTooLarge { advice });
+            return Err(BackupError::NewBackupExceedsVolume { advice });
         }
         Ok(())
     }
@@ -145,13 +154,14 @@ impl BackupJob {
             return Box::pin(self.store_files(item, repository, host)).await;
         }
         let node = &self.volumes.node;
-        let label = SnapshotLabel { host, method: BackupMethod::Dump.name(), is_set_aside: false };
+        let label =
+            NewSnapshotMetadata { host, method: BackupMethod::Dump.name(), is_set_aside: false };
         let dump =
             Box::pin(command::store_dump(node, &item.task_id, &item.command, repository, label));
         let (id, bytes) = self.until_cancelled(dump).await?;
         Ok(StoredBackup {
             id,
-            size: TreeSize { bytes, without_holes: bytes },
+            size: TreeSize { bytes, allocated_bytes: bytes },
             method: BackupMethod::Dump,
         })
     }
@@ -174,7 +184,7 @@ impl BackupJob {
             (false, true) => BackupMethod::Stopped,
             (false, false) => BackupMethod::InUse,
         };
-        let label = SnapshotLabel { host, method: method.name(), is_set_aside: false };
+        let label = NewSnapshotMetadata { host, method: method.name(), is_set_aside: false };
         let since = mtime::unreliable_since(SystemTime::now());
         let storing = Box::pin(repository.store_dir(label, &source.dir, source.size.bytes));
         let stored = self.until_cancelled(storing).await;
@@ -223,7 +233,8 @@ async fn apply_retention(
         other => other.map(drop),
     };
     match applied {
-        // The leader may be adding a password, or a restore may be running. The weekly check reports a stale lock.
+        // The repository may be locked because the leader is adding a password or a restore is running. This is not an
+        // error, because the weekly check reports a lock that has become stale.
         Err(error @ ResticError::Locked { .. }) => {
             tracing::warn!(%error, "the retention is postponed until the next backup");
             Ok(())
@@ -234,13 +245,13 @@ async fn apply_retention(
 
 /// Applies the retention policy to a full target, and deletes the data that the failed upload left there. Every
 /// retention rule keeps the newest backup. Returns whether a backup was removed, so that a retry may succeed.
-pub(super) async fn free_space(
+pub(super) async fn free_target_space(
     repository: &ResticRepository,
     host: &str,
     item: &pb::BackUpPart,
     existing: &[ResticSnapshot],
 ) -> Result<bool, ResticError> {
-    if damage::is_marked(existing) {
+    if damage::has_damage_marker(existing) {
         return Err(ResticError::Damaged {
             message: "no backup is removed until it is replaced".to_owned(),
         });
@@ -274,7 +285,7 @@ async fn remove_expired(
     let expired: Vec<String> =
         existing.iter().filter(is_expired).map(|expired| expired.id.clone()).collect();
     if !expired.is_empty() {
-        repository.remove(&expired).await?;
+        repository.forget_by_id(&expired).await?;
         has_removed = true;
     }
     Ok(has_removed)

@@ -9,15 +9,15 @@
 
 use cluster_daemon::error_chain;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_restic::{ResticError, ResticRepository, ResticSnapshot, SnapshotLabel};
+use cluster_restic::{NewSnapshotMetadata, ResticError, ResticRepository, ResticSnapshot};
 
 use super::error::BackupError;
 
-/// The marker's method, host and file name. Listings and the retention policy ignore the marker, because no backup has
-/// this method or host.
+/// The name of the marker snapshot, used as its backup method, its restic host and its file name. Listings and the
+/// retention policy ignore the marker, because no real backup has this method or host.
 const MARKER: &str = "damaged";
 
-pub fn is_marked(snapshots: &[ResticSnapshot]) -> bool {
+pub fn has_damage_marker(snapshots: &[ResticSnapshot]) -> bool {
     snapshots.iter().any(|snapshot| snapshot.method == MARKER)
 }
 
@@ -35,14 +35,14 @@ pub async fn mark_on_damage<T>(
                     "failed to mark a backup repository as damaged"
                 );
             }
-            Err(BackupError::Damaged { remedy: remedy(repository, item), output: message })
+            Err(BackupError::Damaged { remedy: recovery_hint(repository, item), output: message })
         }
         other => Ok(other?),
     }
 }
 
 /// If the repository is marked, reads all its data, and removes the marker if the data is intact.
-pub async fn recheck(
+pub async fn clear_marker_if_intact(
     repository: &ResticRepository,
     item: &pb::BackUpPart,
 ) -> Result<(), BackupError> {
@@ -53,19 +53,19 @@ pub async fn recheck(
         return Ok(());
     }
     mark_on_damage(repository, item, repository.check(1, 1)).await?;
-    Ok(repository.remove(&markers).await?)
+    Ok(repository.forget_by_id(&markers).await?)
 }
 
 async fn mark(repository: &ResticRepository, report: &str) -> Result<(), ResticError> {
-    if !is_marked(&repository.snapshots().await?) {
-        let label = SnapshotLabel { host: MARKER, method: MARKER, is_set_aside: false };
+    if !has_damage_marker(&repository.snapshots().await?) {
+        let label = NewSnapshotMetadata { host: MARKER, method: MARKER, is_set_aside: false };
         repository.store_bytes(label, MARKER, report.as_bytes()).await?;
     }
     Ok(())
 }
 
 /// Returns the instructions for replacing a damaged repository.
-pub fn remedy(repository: &ResticRepository, item: &pb::BackUpPart) -> String {
+pub fn recovery_hint(repository: &ResticRepository, item: &pb::BackUpPart) -> String {
     let pb::PartCopy { volume, part, .. } =
         item.from.clone().and_then(|from| from.copy).unwrap_or_default();
     format!(

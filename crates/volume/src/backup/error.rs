@@ -33,7 +33,7 @@ pub enum BackupError {
     #[error("it was called off")]
     Cancelled,
     #[error("this worker is too old for it")]
-    UnknownWork,
+    UnsupportedJobKind,
 
     #[error("the managers named no repository")]
     NoRepository,
@@ -41,7 +41,7 @@ pub enum BackupError {
     PathNotAllowed { path: PathBuf, node: String },
     #[error("there is no backup {} at {address}", if id.is_empty() { "of this volume" } else { id })]
     NotFound { id: String, address: String },
-    // Managers shorten long errors, so the remedy precedes restic's output.
+    // Managers truncate long errors. The remedy therefore comes before restic's output, so that it is not cut off.
     #[error("the repository is damaged; {remedy}; restic reported: {output}")]
     Damaged { remedy: String, output: String },
     #[error(
@@ -49,20 +49,20 @@ pub enum BackupError {
     )]
     StoredInDamagedRepository { id: String, remedy: String },
     #[error("{0}; enlarge the target, or lower --backup-keep")]
-    StillFull(#[source] Box<Self>),
+    TargetFull(#[source] Box<Self>),
     #[error("{upload}; freeing space failed too: {source}")]
-    FreeSpace { upload: Box<Self>, source: Box<Self> },
+    TargetCleanupFailed { upload: Box<Self>, source: Box<Self> },
     #[error("the backup was made, but {advice}")]
-    StoredTooLarge { advice: String },
+    NewBackupExceedsVolume { advice: String },
     #[error("{id} is intact, but {advice}")]
-    VerifiedTooLarge { id: String, advice: String },
+    BackupExceedsVolume { id: String, advice: String },
     #[error("{id} had {expected} bytes, and has {found}")]
-    WrongSize { id: String, expected: u64, found: u64 },
+    DumpSizeMismatch { id: String, expected: u64, found: u64 },
     #[error("the backup of another volume of its set was called off")]
-    SetCancelled,
+    SetMemberCancelled,
 
     #[error("no task runs that could run the command")]
-    NoTask,
+    NoRunningTask,
     #[error("the command needs a running task with /bin/sh: {}", error_chain(.0))]
     Exec(#[source] cluster_runtime::RuntimeError),
     #[error("the command did not start within {0:?}")]
@@ -70,12 +70,12 @@ pub enum BackupError {
     #[error("the command made no progress for {} h", .0.as_secs() / 3600)]
     IdleTimeout(Duration),
     #[error("the command has no input")]
-    NoInput,
+    StdinUnavailable,
     #[error("the {kind} command {exit_reason}{}{stderr}", if stderr.is_empty() { "" } else { ": " })]
     CommandFailed { kind: &'static str, exit_reason: String, stderr: String },
 
     #[error("backup {0} is a dump: it needs --restore-command")]
-    NeedsCommand(String),
+    MissingRestoreCommand(String),
     #[error("backup {0} holds files, which no command reads")]
     UnexpectedCommand(String),
     #[error("files are restored only into a new copy, and this one is in use")]
@@ -105,7 +105,7 @@ impl BackupError {
 
     /// Returns whether the repository's target has no free space.
     pub(super) fn is_target_full(&self) -> bool {
-        matches!(self, Self::Restic(cluster_restic::ResticError::Full { .. }) | Self::StillFull(_))
+        matches!(self, Self::Restic(cluster_restic::ResticError::Full { .. }) | Self::TargetFull(_))
     }
 }
 

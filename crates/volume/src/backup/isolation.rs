@@ -1,7 +1,7 @@
 //! Keeps network clients away from tasks whose data is being restored, because the restore would erase their writes.
 //!
 //! *Flow*: the managers list the tasks, and [`run`] installs and removes the filters of `cluster_network::isolation`.
-//! *Guarantees*: a listed task is isolated before its container starts and before its dump is read ([`ensure`]). Its
+//! *Guarantees*: a listed task is isolated before its container starts and before its dump is read ([`ensure_isolated`]). Its
 //! filter is removed once the managers no longer list it and the restore command has ended.
 //! *On failure* of this worker the filters stay in the kernel. Each has a marker file, through which the restarted
 //! worker finds it. That worker removes no filter before it has received work orders from a manager.
@@ -27,7 +27,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 type PeerAddresses = BTreeSet<IpAddr>;
 
 pub(crate) struct TaskIsolation {
-    /// This receiver is never marked as seen, so a clone reports a change as soon as any manager has sent work orders.
+    /// Receives the managers' work orders. It is never marked as seen, so `changed` on a clone returns at once if any
+    /// manager has ever sent work orders. [`run`] uses this to wait for the first orders.
     orders: watch::Receiver<pb::VolumeWork>,
     /// The filters that may exist, keyed by the task that owns the network namespace.
     filters: Mutex<BTreeMap<TaskId, IsolationFilter>>,
@@ -37,6 +38,7 @@ pub(crate) struct TaskIsolation {
 struct IsolationFilter {
     /// The peers that the filter admits, or `None` if the filter is not known to be installed.
     peers: Option<PeerAddresses>,
+    /// Cloned into each [`IsolationGuard`], so the reference count shows whether a restore still needs the filter.
     guards: Arc<()>,
 }
 
@@ -56,7 +58,7 @@ impl TaskIsolation {
 }
 
 /// Isolates the task now, if it is in the managers' list of tasks to isolate.
-pub async fn ensure(
+pub async fn ensure_isolated(
     volumes: &LocalVolumes,
     task: &str,
 ) -> Result<Option<IsolationGuard>, IsolationError> {
@@ -81,9 +83,9 @@ pub async fn run(volumes: &LocalVolumes) {
     let mut orders = volumes.isolation.orders.clone();
     // The sender is part of `volumes`, so the channel is never closed.
     let _ = orders.changed().await;
-    let mut has_adopted = false;
+    let mut has_loaded_markers = false;
     loop {
-        let reconciled = Box::pin(reconcile(volumes, &mut has_adopted)).await;
+        let reconciled = Box::pin(reconcile(volumes, &mut has_loaded_markers)).await;
         if let Err(error) = &reconciled {
             tracing::warn!(error = %error_chain(error), "failed to update the isolation of tasks; retrying");
         }
@@ -97,17 +99,17 @@ pub async fn run(volumes: &LocalVolumes) {
 
 /// Installs and removes filters. Returns false if an obsolete filter still has a guard. A failure of one filter does
 /// not delay other filters.
-async fn reconcile(volumes: &LocalVolumes, has_adopted: &mut bool) -> io::Result<bool> {
+async fn reconcile(volumes: &LocalVolumes, has_loaded_markers: &mut bool) -> io::Result<bool> {
     let node = &volumes.node;
     let mut filters = volumes.isolation.filters.lock().await;
-    if !*has_adopted {
-        for marker in list_dir(&node.dirs.isolation_markers())? {
+    if !*has_loaded_markers {
+        for marker in list_dir(&node.dirs.isolation_markers_dir())? {
             let name = marker.file_name().and_then(|name| name.to_str());
             if let Some(owner) = name.and_then(|name| name.parse::<TaskId>().ok()) {
                 filters.entry(owner).or_default();
             }
         }
-        *has_adopted = true;
+        *has_loaded_markers = true;
     }
     let mut desired = desired_filters(volumes).await?;
     let owners: BTreeSet<TaskId> = desired.keys().chain(filters.keys()).copied().collect();
@@ -171,7 +173,7 @@ async fn install(
     let id = owner.to_string();
     if let Some(namespace) = node.services.network_namespace(&id) {
         // The marker is written first, so that no filter exists without a marker.
-        let markers = node.dirs.isolation_markers();
+        let markers = node.dirs.isolation_markers_dir();
         tokio::fs::create_dir_all(&markers).await?;
         tokio::fs::write(markers.join(&id), b"").await?;
         isolation::isolate(&namespace, &peers).await?;
@@ -187,7 +189,7 @@ async fn remove(node: &LocalNode, owner: TaskId) -> io::Result<()> {
         isolation::remove(&namespace).await?;
         tracing::info!(task_id = id, "the task is no longer isolated from its clients");
     }
-    match tokio::fs::remove_file(node.dirs.isolation_markers().join(&id)).await {
+    match tokio::fs::remove_file(node.dirs.isolation_markers_dir().join(&id)).await {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }

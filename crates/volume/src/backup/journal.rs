@@ -38,7 +38,7 @@ pub fn last_step(dirs: &VolumeDirs, ticket: u64) -> io::Result<Option<RestoreSte
 pub fn record(dirs: &VolumeDirs, ticket: u64, step: RestoreStep) -> io::Result<()> {
     fs::create_dir_all(journal_dir(dirs))?;
     fs_util::write_atomic(&step_path(dirs, ticket, step), b"", 0o600).map_err(io::Error::other)?;
-    for ancestor in [dirs.backups().as_path(), dirs.root()] {
+    for ancestor in [dirs.backups_dir().as_path(), dirs.root()] {
         fs_util::sync_dir(ancestor).map_err(io::Error::other)?;
     }
     Ok(())
@@ -55,7 +55,7 @@ pub fn remove_expired(dirs: &VolumeDirs) -> io::Result<()> {
 }
 
 fn journal_dir(dirs: &VolumeDirs) -> PathBuf {
-    dirs.backups().join("restores")
+    dirs.backups_dir().join("restores")
 }
 
 fn step_path(dirs: &VolumeDirs, ticket: u64, step: RestoreStep) -> PathBuf {

@@ -12,10 +12,10 @@ use cluster_restic::ResticRepository;
 
 use crate::unwind::blocking;
 
-/// Makes the repository's keys accessible to the managers. A failure is only logged, because the leader warns if it
-/// cannot add a password.
-pub async fn share_keys(repository: &ResticRepository) {
-    let Some(path) = repository.target().path().map(Path::to_owned) else { return };
+/// Makes the repository's keys accessible to the managers. A failure is logged only at debug level: it matters only
+/// when the leader later fails to add a password, and the leader then logs its own warning.
+pub async fn grant_managers_key_access(repository: &ResticRepository) {
+    let Some(path) = repository.target().local_path().map(Path::to_owned) else { return };
     if let Err(error) = blocking(move || chown_keys_to_target_owner(&path)).await {
         tracing::debug!(
             error = error_chain(&error),

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use cluster_model::volume::backups::BackupMethod;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_restic::{
-    ResticError, ResticRepository, ResticSnapshot, SNAPSHOT_DIR_NAME, SnapshotLabel,
+    NewSnapshotMetadata, ResticError, ResticRepository, ResticSnapshot, SNAPSHOT_DIR_NAME,
 };
 use cluster_runtime::safe_path::volume_staging_path;
 use futures::FutureExt as _;
@@ -48,7 +48,7 @@ impl BackupJob {
             self.until_cancelled(find_backup(&repository, host, &chosen)).await?;
         let id = &backup.id;
         match (method == BackupMethod::Dump, from.command.is_empty()) {
-            (true, true) => Err(BackupError::NeedsCommand(id.clone())),
+            (true, true) => Err(BackupError::MissingRestoreCommand(id.clone())),
             (false, false) => Err(BackupError::UnexpectedCommand(id.clone())),
             (true, false) => self.restore_dump(item, from, (&repository, host), id).await,
             (false, true) => self.restore_files(item, &repository, &backup).await,
@@ -98,7 +98,7 @@ impl BackupJob {
     ) -> Result<(), BackupError> {
         let node = &self.volumes.node;
         // The task is isolated first, so that the set-aside data contains every acknowledged write.
-        let _guard = isolation::ensure(&self.volumes, &from.task_id).await?;
+        let _guard = isolation::ensure_isolated(&self.volumes, &from.task_id).await?;
         let set_aside_error = |error: BackupError| {
             error.context("nothing was restored, as the present data cannot be kept")
         };
@@ -114,7 +114,7 @@ impl BackupJob {
             blocking(set_aside_data).await.map_err(|error| set_aside_error(error.into()))?;
         } else if !from.backup_command.is_empty() {
             let label =
-                SnapshotLabel { host, method: BackupMethod::Dump.name(), is_set_aside: true };
+                NewSnapshotMetadata { host, method: BackupMethod::Dump.name(), is_set_aside: true };
             let dump =
                 command::store_dump(node, &from.task_id, &from.backup_command, repository, label);
             self.until_cancelled(dump).await.map_err(set_aside_error)?;
@@ -158,11 +158,12 @@ fn finalize_copy(volumes: &LocalVolumes, copy_dir: &Path, format: StorageFormat)
         return Ok(nix::unistd::syncfs(File::open(copy_dir)?)?);
     }
     if file_systems.kind(copy_dir)? == Some(FileSystemKind::Btrfs) {
-        // The history was restored with the files, so its `replaced` marker refers to the copy that was backed up.
+        // The history metadata was restored with the files, so its `replaced` marker still names set-aside data of the
+        // copy that was backed up. The marker does not apply to this new copy, and is cleared.
         let subvolumes = volumes.subvolumes(copy_dir);
         let history =
-            DataHistory { replaced: String::new(), ..subvolumes.history(&subvolumes.data())? };
-        subvolumes.set_history(&subvolumes.data(), &history)?;
+            DataHistory { replaced: String::new(), ..subvolumes.history(&subvolumes.data_path())? };
+        subvolumes.set_history(&subvolumes.data_path(), &history)?;
     }
     file_systems.sync(copy_dir)?;
     // This makes the image file's directory entry durable.

@@ -14,7 +14,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::error::{BackupError, error_message};
-use crate::orders::{InvalidCopy, required_copy};
+use crate::orders::{InvalidCopy, decode_required_copy};
 use crate::storage::file_systems::{FileSystemKind, FileSystems, StorageFormat};
 use crate::storage::mount_refs::MountRef;
 use crate::storage::subvolumes::{CopySubvolumes, SubvolumeKind};
@@ -66,11 +66,11 @@ async fn restore(
 ) -> Result<(), BackupError> {
     let stored = item.to.clone().ok_or(InvalidCopy::Absent)?;
     let format = StorageFormat { size_bytes: stored.size_bytes, btrfs: stored.btrfs };
-    let to = volumes.node.dirs.copy_dir(&required_copy(&stored.copy)?);
+    let to = volumes.node.dirs.copy_dir(&decode_required_copy(&stored.copy)?);
     volumes.attachments.wait_detached(&to).await;
     let mut candidates = Vec::new();
     for copy in &from.copies {
-        let dir = volumes.node.dirs.copy_dir(&required_copy(&Some(copy.clone()))?);
+        let dir = volumes.node.dirs.copy_dir(&decode_required_copy(&Some(copy.clone()))?);
         let is_in_use = dir == to || is_in_use(&volumes.desired.borrow(), copy);
         candidates.push(CandidateCopy {
             mount_ref: volumes.mount_refs.acquire(dir, item.ticket),
@@ -99,7 +99,8 @@ async fn restore(
     Ok(volumes.node.file_systems.copy_files(&source.path, &data).await?)
 }
 
-/// Returns whether the copy is the live part or its second copy. The current data of such a copy is not set-aside data.
+/// Returns whether the copy is the live part or its second copy (replica). Such a copy has not been set aside as a
+/// whole, so its current data must never be used as the source of a restore.
 fn is_in_use(work: &pb::VolumeWork, copy: &pb::PartCopy) -> bool {
     let primaries = work.sizes.iter().map(|part| &part.copy);
     primaries.chain(work.hold.iter().map(|part| &part.copy)).any(|used| used.as_ref() == Some(copy))
@@ -115,6 +116,7 @@ struct CandidateCopy {
 struct RestoreSource {
     path: PathBuf,
     mount_ref: MountRef,
+    /// The source is a directory that tasks mounted, not a read-only snapshot, so a container may still write to it.
     was_live_data: bool,
 }
 
@@ -157,8 +159,12 @@ fn find_source(
         if !may_be_set_aside {
             break;
         }
-        if subvolumes.data().try_exists()? {
-            return Ok(RestoreSource { path: subvolumes.data(), mount_ref, was_live_data: true });
+        if subvolumes.data_path().try_exists()? {
+            return Ok(RestoreSource {
+                path: subvolumes.data_path(),
+                mount_ref,
+                was_live_data: true,
+            });
         }
         let round = subvolumes.newest_complete_round()?.ok_or_else(missing)?;
         let path = subvolumes.path(SubvolumeKind::Round, round);

@@ -19,14 +19,16 @@ use cluster_model::volume::backup_hosts::is_same_or_ancestor;
 use cluster_model::volume::backups::BackupMethod;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::back_up_part::Work;
-use cluster_restic::{ResticError, ResticRepository, ResticSnapshot, SnapshotLabel, SnapshotSet};
+use cluster_restic::{
+    NewSnapshotMetadata, ResticError, ResticRepository, ResticSnapshot, SnapshotSet,
+};
 use futures::FutureExt as _;
 use tokio::sync::Semaphore;
 
-use super::create::{OpenRepository, StoredBackup, free_space};
+use super::create::{OpenRepository, StoredBackup, free_target_space};
 use super::error::{BackupError, error_message};
 use super::source::{self, BackupSource};
-use super::{BackupJob, repository_from_pb, uniform_results};
+use super::{BackupJob, repository_from_pb, same_result_for_all};
 use crate::storage::file_systems::FileSystemKind;
 use crate::storage::freeze;
 use crate::storage::mount_refs::MountRef;
@@ -48,7 +50,7 @@ struct MountedCopy {
 }
 
 /// Returns the requested backups that belong to a set, grouped by set.
-pub(super) fn set_orders(work: &pb::VolumeWork) -> Vec<Vec<pb::BackUpPart>> {
+pub(super) fn group_orders_by_set(work: &pb::VolumeWork) -> Vec<Vec<pb::BackUpPart>> {
     let mut sets: BTreeMap<&[String], Vec<pb::BackUpPart>> = BTreeMap::new();
     for item in work.back_up.iter().filter(|item| !item.set.is_empty()) {
         sets.entry(item.set.as_slice()).or_default().push(item.clone());
@@ -71,7 +73,7 @@ impl BackupJob {
             }
             Err(error) => {
                 tracing::warn!(members, %error, "backup set job failed");
-                uniform_results(&tickets(items), &error.to_string())
+                same_result_for_all(&tickets(items), &error.to_string())
             }
         }
     }
@@ -82,17 +84,20 @@ impl BackupJob {
         permits: &Semaphore,
     ) -> Result<Vec<pb::FinishedWork>, BackupError> {
         if items.iter().any(|item| item.set.len() != items.len()) {
-            return Err(BackupError::SetCancelled);
+            return Err(BackupError::SetMemberCancelled);
         }
         let _permit =
             self.until_cancelled(async { Ok::<_, BackupError>(permits.acquire().await) }).await?;
         let mut repositories = Vec::new();
         for item in items {
-            repositories
-                .push(Box::pin(self.open(item)).await.map_err(|cause| member_error(item, cause))?);
+            repositories.push(
+                Box::pin(self.open_repository(item))
+                    .await
+                    .map_err(|cause| member_error(item, cause))?,
+            );
         }
         if items.iter().any(|item| item.work == i32::from(Work::Open)) {
-            return Ok(uniform_results(&tickets(items), ""));
+            return Ok(same_result_for_all(&tickets(items), ""));
         }
         let (mut copies, mut on_btrfs) = (Vec::new(), Vec::new());
         for item in items {
@@ -103,7 +108,7 @@ impl BackupJob {
             }
             copies.push(copy);
         }
-        let stored = match Box::pin(self.capture(items, &copies, &on_btrfs)).await {
+        let stored = match Box::pin(self.snapshot_members(items, &copies, &on_btrfs)).await {
             Ok(members) => Box::pin(self.upload_all(items, &mut repositories, &members)).await,
             Err(error) => Err(error),
         };
@@ -131,7 +136,7 @@ impl BackupJob {
 
     async fn mount(&self, item: &pb::BackUpPart) -> Result<MountedCopy, BackupError> {
         let (mount_ref, format) = self.acquire_copy(item.from.as_ref())?;
-        // Tasks that use only members on btrfs keep running.
+        // Only a member without btrfs must wait for its containers to exit. A btrfs member is read from a snapshot.
         if item.stopped && !format.btrfs {
             let detached = self.volumes.attachments.wait_detached(mount_ref.copy_dir());
             self.until_cancelled(detached.map(Ok::<_, BackupError>)).await?;
@@ -142,7 +147,7 @@ impl BackupJob {
     }
 
     /// Takes the snapshots of all members. The caller must delete them, even after a failure.
-    async fn capture(
+    async fn snapshot_members(
         &self,
         items: &[pb::BackUpPart],
         copies: &[MountedCopy],
@@ -159,8 +164,9 @@ impl BackupJob {
         for (item, copy) in items.iter().zip(copies) {
             let (volumes, mount_ref, kind) =
                 (self.volumes.clone(), copy.mount_ref.clone(), copy.kind);
-            let locate =
-                move || source::locate(&volumes, mount_ref.copy_dir(), kind, ticket, started);
+            let locate = move || {
+                source::inspect_source(&volumes, mount_ref.copy_dir(), kind, ticket, started)
+            };
             let source =
                 blocking(locate).await.map_err(|cause| member_error(item, cause.into()))?;
             members.push(BackupSetMember {
@@ -204,15 +210,15 @@ impl BackupJob {
         let BackupSetMember { source, set } = member;
         let method =
             if source.is_snapshot { BackupMethod::Snapshot } else { BackupMethod::Stopped };
-        let label = SnapshotLabel { host, method: method.name(), is_set_aside: false };
+        let label = NewSnapshotMetadata { host, method: method.name(), is_set_aside: false };
         let storing =
             Box::pin(repository.store_set_member(label, set, &source.dir, source.size.bytes));
         let id = self.until_cancelled(storing).await?;
         Ok(StoredBackup { id, size: source.size, method })
     }
 
-    /// Frees space in the other members' repositories. The members share the target, so a lower retention for any of
-    /// them must help the next attempt.
+    /// Applies the retention policy to the repositories of the members that did not fail. All members share one backup
+    /// target, so if the user has lowered the retention of any member, the space must be freed before the next attempt.
     async fn free_space_of_others(
         &self,
         items: &[pb::BackUpPart],
@@ -224,7 +230,7 @@ impl BackupJob {
             if item.ticket == failed.ticket {
                 continue;
             }
-            let freeing = Box::pin(free_space(repository, host, item, existing));
+            let freeing = Box::pin(free_target_space(repository, host, item, existing));
             if let Err(error) = self.until_cancelled(freeing).await {
                 tracing::warn!(%error, "failed to free space for a backup set");
             }
@@ -280,7 +286,7 @@ async fn list_if_present(
 /// Removes the members of a set that has failed. This is best effort, because restores skip incomplete sets.
 async fn remove_members(repositories: &[OpenRepository], stored: &[StoredBackup]) {
     for (opened, stored) in repositories.iter().zip(stored) {
-        let removing = Box::pin(opened.repository.remove(std::slice::from_ref(&stored.id)));
+        let removing = Box::pin(opened.repository.forget_by_id(std::slice::from_ref(&stored.id)));
         if !matches!(tokio::time::timeout(REMOVE_TIMEOUT, removing).await, Ok(Ok(()))) {
             tracing::warn!(id = stored.id, "failed to remove a member of an incomplete backup set");
         }

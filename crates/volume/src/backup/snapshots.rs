@@ -1,7 +1,7 @@
 //! Pre-update snapshots. They are taken between two revisions of a service, while the data is at rest, and are stored
 //! in the volume's disk image. A *part* is one node-local instance of a volume, and its *home* is the node that has it.
 //!
-//! *Flow*: [`before_start`] runs after the previous container has released a part, and records the next writer in the
+//! *Flow*: [`snapshot_before_start`] runs after the previous container has released a part, and records the next writer in the
 //! image. [`run`] prunes surplus snapshots and collects the state to report. *Guarantee*: snapshots are deleted when
 //! the task needs their space. The exception is the snapshot from before the last update, while it occupies less than a
 //! tenth of the image.
@@ -25,8 +25,8 @@ use crate::volumes::LocalVolumes;
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between pruning passes when no event triggers one.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
-/// If a nearly full image keeps its last snapshot, the next measurement is delayed by this multiple of the last
-/// measurement's duration.
+/// Back-off factor for a nearly full image whose last snapshot was measured and kept. Measuring is slow, so the next
+/// measurement waits this many times as long as the last one took.
 const RECHECK_FACTOR: u32 = 20;
 /// Maximum number of services whose last revision is recorded for one part.
 const MAX_WRITERS: usize = 16;
@@ -55,7 +55,7 @@ impl PartSnapshots {
 
 /// Snapshots the written volumes if the task's revision differs from the previous writer's. Call this before the
 /// container starts, with its copies attached and their mount references held. Blocking.
-pub fn before_start<'a>(
+pub fn snapshot_before_start<'a>(
     volumes: &LocalVolumes,
     writer: &ServiceRevision,
     written: impl Iterator<Item = &'a AssignedVolume>,
@@ -90,7 +90,7 @@ struct NextWriter<'a> {
 /// Records the next writer in the part's history, and takes a snapshot first if the service's revision changes.
 fn record_writer(subvolumes: &CopySubvolumes, next: &NextWriter<'_>) -> io::Result<()> {
     let _lock = subvolumes.lock_exclusive()?;
-    let data = subvolumes.data();
+    let data = subvolumes.data_path();
     let mut history = subvolumes.history(&data)?;
     let is_own = |writer: &ServiceRevision| writer.service == next.writer.service;
     let last = history.writers.iter().find(|writer| is_own(writer)).cloned();
@@ -182,7 +182,7 @@ async fn reconcile_part(
     volumes: &LocalVolumes,
     copy_dir: PathBuf,
     part: &pb::SizedPart,
-    needed: Vec<u64>,
+    restore_source_numbers: Vec<u64>,
 ) {
     let file_systems = volumes.node.file_systems.clone();
     let (mount_ref, subvolumes) =
@@ -194,7 +194,7 @@ async fn reconcile_part(
         }
         file_systems
             .mount(&mount_ref, StorageFormat { size_bytes: desired.size_bytes, btrfs: true })?;
-        prune(&subvolumes, &desired, &needed).map(Some)
+        prune(&subvolumes, &desired, &restore_source_numbers).map(Some)
     });
     match pruned.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
         Ok(Some(current)) => {
@@ -219,15 +219,15 @@ async fn reconcile_part(
 /// Deletes expired set-aside data, surplus snapshots, and the oldest snapshots while the image is nearly full.
 ///
 /// The last snapshot in [`deletion_order`] is needed to roll back an update that fills the image, so it is deleted only
-/// if that frees enough space. The other snapshots are not measured, because blocks that they share count as exclusive
-/// to none of them.
+/// if a measurement shows that this frees enough space. The other snapshots are deleted without a measurement, which
+/// would underestimate them: a block that two snapshots share is exclusive to neither.
 fn prune(
     subvolumes: &CopySubvolumes,
     part: &pb::SizedPart,
-    needed: &[u64],
+    restore_source_numbers: &[u64],
 ) -> io::Result<PartSnapshots> {
     if subvolumes.prune_asides(&part.asides, &part.removed_asides)? {
-        subvolumes.reclaim()?;
+        subvolumes.reclaim_space()?;
     }
     let numbers = subvolumes.list(SubvolumeKind::PreUpdate)?;
     let surplus = numbers.len().saturating_sub(part.snapshots as usize);
@@ -235,7 +235,7 @@ fn prune(
     let rollback_snapshot = numbers.last().copied();
     let (mut pruned_for_space, mut recheck_at) = (false, None);
     for (index, number) in numbers.into_iter().enumerate() {
-        if needed.contains(&number) {
+        if restore_source_numbers.contains(&number) {
             continue;
         }
         let started = Instant::now();
@@ -244,7 +244,7 @@ fn prune(
         }
         if index >= surplus
             && Some(number) == rollback_snapshot
-            && !frees_enough(subvolumes, number)?
+            && !deletion_frees_reserve(subvolumes, number)?
         {
             recheck_at = Some(Instant::now() + started.elapsed() * RECHECK_FACTOR);
             break;
@@ -259,7 +259,7 @@ fn prune(
         }
     }
     if pruned_for_space {
-        subvolumes.reclaim()?;
+        subvolumes.reclaim_space()?;
     }
     Ok(PartSnapshots { snapshots: list_snapshots(subvolumes)?, pruned_for_space, recheck_at })
 }
@@ -286,9 +286,9 @@ fn deletion_order(subvolumes: &CopySubvolumes, mut numbers: Vec<u64>) -> io::Res
     Ok(numbers)
 }
 
-/// Returns whether deleting the snapshot would restore the reserve of even a full image. Returns true if the
-/// measurement fails, because the task's writes have priority.
-fn frees_enough(subvolumes: &CopySubvolumes, number: u64) -> io::Result<bool> {
+/// Returns whether deleting the snapshot would free at least the reserve, the amount of free space below which an image
+/// counts as nearly full. Returns true if the measurement fails, because the task's writes have priority.
+fn deletion_frees_reserve(subvolumes: &CopySubvolumes, number: u64) -> io::Result<bool> {
     match subvolumes.exclusive_bytes(SubvolumeKind::PreUpdate, number) {
         Ok(bytes) => Ok(bytes >= subvolumes.space()?.reserve_bytes()),
         Err(error) => {
@@ -303,7 +303,7 @@ fn is_still_nearly_full(subvolumes: &CopySubvolumes) -> io::Result<bool> {
     if !subvolumes.space()?.is_nearly_full() {
         return Ok(false);
     }
-    subvolumes.reclaim()?;
+    subvolumes.reclaim_space()?;
     Ok(subvolumes.space()?.is_nearly_full())
 }
 

@@ -31,7 +31,7 @@ const SUBVOLUME_STUB_INODE: u64 = 2;
 #[derive(Clone, Copy, Default)]
 pub struct TreeSize {
     pub bytes: u64,
-    pub without_holes: u64,
+    pub allocated_bytes: u64,
 }
 
 pub struct BackupSource {
@@ -53,7 +53,7 @@ pub fn open(
     if kind == Some(FileSystemKind::Btrfs) {
         snapshot(volumes, &volumes.subvolumes(mount_ref.copy_dir()), ticket)?;
     }
-    locate(volumes, mount_ref.copy_dir(), kind, ticket, started)
+    inspect_source(volumes, mount_ref.copy_dir(), kind, ticket, started)
 }
 
 /// Mounts the copy, as the first step of [`open`]. Returns its file system, or `None` for a plain directory.
@@ -73,7 +73,7 @@ pub fn mount(
             &image_files::backing_path(copy_dir, format.size_bytes),
         ));
     }
-    let explain = |error| explain_full(error, copy_dir, &volumes.node.name);
+    let explain = |error| explain_volume_full(error, copy_dir, &volumes.node.name);
     let kind = file_systems.mount(mount_ref, format).map_err(explain)?;
     if kind == FileSystemKind::Btrfs {
         // An interrupted attempt may have left its snapshot.
@@ -83,7 +83,7 @@ pub fn mount(
 }
 
 /// Snapshots `data`, or, in a second copy (replica), the newest replicated snapshot. This is the second step of
-/// [`open`], for btrfs only. Tasks may be frozen meanwhile, so slow work belongs in [`locate`].
+/// [`open`], for btrfs only. Tasks may be frozen meanwhile, so slow work belongs in [`inspect_source`].
 pub fn snapshot(
     volumes: &LocalVolumes,
     subvolumes: &CopySubvolumes,
@@ -91,15 +91,15 @@ pub fn snapshot(
 ) -> io::Result<()> {
     let (file_systems, to) =
         (&volumes.node.file_systems, subvolumes.path(SubvolumeKind::Backup, ticket));
-    let explain = |error| explain_full(error, subvolumes.copy_dir(), &volumes.node.name);
+    let explain = |error| explain_volume_full(error, subvolumes.copy_dir(), &volumes.node.name);
     subvolumes.ensure_dir(SubvolumeKind::Backup).map_err(explain)?;
-    if subvolumes.data().try_exists()? {
-        return file_systems.snapshot(&subvolumes.data(), &to, true).map_err(explain);
+    if subvolumes.data_path().try_exists()? {
+        return file_systems.snapshot(&subvolumes.data_path(), &to, true).map_err(explain);
     }
     let _lock = subvolumes.lock_exclusive()?;
     let round = subvolumes
         .newest_complete_round()?
-        .ok_or_else(|| missing_data_error(volumes, &subvolumes.data()))?;
+        .ok_or_else(|| missing_data_error(volumes, &subvolumes.data_path()))?;
     file_systems
         .snapshot(&subvolumes.path(SubvolumeKind::Round, round), &to, false)
         .map_err(explain)
@@ -107,7 +107,7 @@ pub fn snapshot(
 
 /// Checks and measures the directory to back up, as the last step of [`open`]. `started` is a time just before the
 /// snapshot.
-pub fn locate(
+pub fn inspect_source(
     volumes: &LocalVolumes,
     copy_dir: &Path,
     kind: Option<FileSystemKind>,
@@ -118,21 +118,22 @@ pub fn locate(
         (volumes.subvolumes(copy_dir), kind == Some(FileSystemKind::Btrfs));
     let dir = match kind {
         None => copy_dir.to_owned(),
-        Some(FileSystemKind::Ext4) => subvolumes.data(),
+        Some(FileSystemKind::Ext4) => subvolumes.data_path(),
         Some(FileSystemKind::Btrfs) => subvolumes.path(SubvolumeKind::Backup, ticket),
     };
     if !dir.try_exists()? {
         return Err(missing_data_error(volumes, &dir));
     }
-    // Only a snapshot of `data`, which tasks may have been writing, is writable.
+    // A writable snapshot was taken from `data` while tasks may have been writing, and must be prepared. A snapshot of
+    // a second copy is read-only, and needs no preparation.
     if is_snapshot
         && !volumes.node.file_systems.is_read_only(&dir)?
         && let Err(error) =
-            prepare_snapshot(&dir, &subvolumes.data(), mtime::unreliable_since(started))
+            prepare_snapshot(&dir, &subvolumes.data_path(), mtime::unreliable_since(started))
     {
         // If this fails, the periodic cleanup deletes the snapshot.
         let _ = subvolumes.delete(SubvolumeKind::Backup, ticket);
-        return Err(explain_full(error, copy_dir, &volumes.node.name));
+        return Err(explain_volume_full(error, copy_dir, &volumes.node.name));
     }
     Ok(BackupSource { size: tree_size(&dir), dir, is_snapshot })
 }
@@ -143,7 +144,7 @@ fn missing_data_error(volumes: &LocalVolumes, path: &Path) -> io::Error {
 }
 
 /// Rewords an out-of-space error, so that users do not mistake a full volume for a full backup target.
-fn explain_full(error: io::Error, copy_dir: &Path, node: &str) -> io::Error {
+fn explain_volume_full(error: io::Error, copy_dir: &Path, node: &str) -> io::Error {
     if error.kind() != io::ErrorKind::StorageFull {
         return error;
     }
@@ -154,8 +155,8 @@ fn explain_full(error: io::Error, copy_dir: &Path, node: &str) -> io::Error {
     ))
 }
 
-/// Rejects a snapshot that omits a nested subvolume of `data`. Also gives the snapshot's recently changed files a ctime
-/// that they never have in `data`.
+/// Rejects a snapshot that omits a nested subvolume of `data`. Also updates the ctime of recently changed files in the
+/// snapshot only, so that the next backup sees a different ctime and reads these files again.
 ///
 /// A snapshot may contain the timestamps of a write but not yet its bytes. restic skips files whose timestamps are
 /// unchanged, so every later backup would keep the old bytes until the file is written again.
@@ -237,7 +238,7 @@ pub fn tree_size(dir: &Path) -> TreeSize {
             {
                 let allocated = metadata.len().min(metadata.blocks().saturating_mul(512));
                 total.bytes = total.bytes.saturating_add(metadata.len());
-                total.without_holes = total.without_holes.saturating_add(allocated);
+                total.allocated_bytes = total.allocated_bytes.saturating_add(allocated);
             }
         }
     }
@@ -254,10 +255,10 @@ mod tests {
         let fixture = VolumeFixture::new();
         let (subvolumes, volumes) =
             (fixture.btrfs_copy(1), fixture.volumes(fixture.file_systems.clone()));
-        fs::create_dir(subvolumes.data().join("base")).expect("created");
-        fs::write(subvolumes.data().join("base/table"), "rows").expect("written");
+        fs::create_dir(subvolumes.data_path().join("base")).expect("created");
+        fs::write(subvolumes.data_path().join("base/table"), "rows").expect("written");
         let source = open(&volumes, &fixture.mount_ref(1), BTRFS, 7).expect("opened");
-        let [live, in_snapshot] = [subvolumes.data(), source.dir]
+        let [live, in_snapshot] = [subvolumes.data_path(), source.dir]
             .map(|root| root.join("base/table").metadata().expect("exists"));
         assert_ne!(
             (live.ctime(), live.ctime_nsec()),
@@ -271,13 +272,19 @@ mod tests {
         let fixture = VolumeFixture::new();
         let (subvolumes, volumes) =
             (fixture.btrfs_copy(1), fixture.volumes(fixture.file_systems.clone()));
-        fixture.file_systems.create(&subvolumes.data().join("inner")).expect("created");
+        fixture
+            .file_systems
+            .create_subvolume(&subvolumes.data_path().join("inner"))
+            .expect("created");
         let refused = open(&volumes, &fixture.mount_ref(1), BTRFS, 7).err().expect("refused");
         assert!(refused.to_string().starts_with("`inner` in it is a btrfs subvolume"), "{refused}");
         assert_eq!(subvolumes.list(SubvolumeKind::Backup).expect("listed"), [0u64; 0]);
 
         let earlier = subvolumes.snapshot(SubvolumeKind::PreUpdate, 1).expect("created");
-        fixture.file_systems.delete(&subvolumes.data().join("inner")).expect("deleted");
+        fixture
+            .file_systems
+            .delete_subvolume(&subvolumes.data_path().join("inner"))
+            .expect("deleted");
         subvolumes.replace(&earlier, 2).expect("rolled back");
         open(&volumes, &fixture.mount_ref(1), BTRFS, 7).expect("a stub directory holds no data");
     }
@@ -285,7 +292,8 @@ mod tests {
     #[test]
     fn out_of_space_error_names_volume_and_remedy() {
         let copy_dir = Path::new("/data/parts/my-db-7/1-2");
-        let explained = |errno: Errno| explain_full(errno.into(), copy_dir, "worker-1").to_string();
+        let explained =
+            |errno: Errno| explain_volume_full(errno.into(), copy_dir, "worker-1").to_string();
         let full = explained(Errno::ENOSPC);
         assert!(full.contains("the volume on worker-1"), "{full}");
         assert!(full.contains("`clusterctl volume update --size SIZE my-db`"), "{full}");

@@ -1,9 +1,10 @@
 //! Leases for parts (volume instances) that have a second copy (a replica on another node, the secondary). A container
 //! that uses such a part runs only while a manager or the secondary responds to this node.
 //!
-//! *Flow*: the managers specify which copies have a lease. The lease is armed, and then renewed, by each heartbeat that
-//! a manager or the secondary acknowledges. After [`LEASE_STOP_MS`] without an acknowledgement, supervisors stop their
-//! containers. After [`LEASE_KILL_MS`] the shims kill them; the shims read one lease file for each copy.
+//! *Flow*: the managers specify which copies have a lease. The first heartbeat that a manager or the secondary
+//! acknowledges *arms* the lease: it creates the copy's lease file, which the shims read. Later heartbeats renew it.
+//! After [`LEASE_STOP_MS`] without an acknowledgement, supervisors stop their containers. After [`LEASE_KILL_MS`] the
+//! shims kill them.
 //! *Guarantees*: a lease counts from the time when the heartbeat was *sent*, so it never expires later on this node
 //! than the responder assumes. The files are in memory, so no call in this module waits for a disk.
 //! *On failure*: a restarted worker resumes from the files. A reboot clears them, so no container with a btrfs copy
@@ -25,8 +26,8 @@ use tokio::sync::Notify;
 
 use crate::orders::{AssignedVolume, copy_from_pb};
 
-/// Maximum age of a heartbeat that may arm a lease. The container is already running, and an older heartbeat would stop
-/// it.
+/// Maximum age of a heartbeat that may arm a lease. A lease counts from its heartbeat, so an older heartbeat would
+/// create a nearly expired lease, which would stop a container that is already running.
 const MAX_ARMING_AGE_MS: u64 = LEASE_STOP_MS / 3;
 /// For this long after a late renewal, a killed container is still attributed to the expired lease.
 const KILL_ATTRIBUTION_WINDOW_MS: u64 = 5_000;
@@ -34,7 +35,7 @@ const KILL_ATTRIBUTION_WINDOW_MS: u64 = 5_000;
 pub struct VolumeLeases {
     dir: PathBuf,
     state: Mutex<LeaseState>,
-    /// Notified when a blocked container may have become able to start, and on release.
+    /// Notified when a blocked container may have become able to start, and when the worker begins to shut down.
     pub changed: Notify,
 }
 
@@ -49,7 +50,7 @@ struct LeaseState {
     /// Number of consecutive failed writes.
     failures: u32,
     /// The worker is about to stop for longer than a lease lasts.
-    is_released: bool,
+    is_shutting_down: bool,
 }
 
 struct ArmedLease {
@@ -104,24 +105,24 @@ impl VolumeLeases {
 
     /// Makes supervisors stop all tasks with a lease, and start no new ones. Renewals continue, so that shims do not
     /// kill these tasks during their grace periods.
-    pub fn release(&self) {
-        lock(&self.state).is_released = true;
+    pub fn begin_shutdown(&self) {
+        lock(&self.state).is_shutting_down = true;
         self.changed.notify_waiters();
     }
 
     pub fn is_worker_stopping(&self) -> bool {
-        lock(&self.state).is_released
+        lock(&self.state).is_shutting_down
     }
 
     pub fn armed_count(&self) -> usize {
         lock(&self.state).armed.len()
     }
 
-    /// Returns whether a task must stop because of [`Self::release`].
-    pub fn is_released(&self, lease: &Lease) -> bool {
+    /// Returns whether a task must stop because of [`Self::begin_shutdown`].
+    pub fn must_stop_for_shutdown(&self, lease: &Lease) -> bool {
         let state = lock(&self.state);
         let is_leased = |path| state.desired.as_ref().is_some_and(|desired| desired.contains(path));
-        state.is_released && lease.files.iter().any(is_leased)
+        state.is_shutting_down && lease.files.iter().any(is_leased)
     }
 
     /// Returns whether the lease is enforced: without renewals, the copy's containers are killed even if this process
@@ -157,7 +158,7 @@ impl VolumeLeases {
     }
 
     /// Returns whether shims are killing the containers of this lease, or were until a moment ago.
-    pub fn has_killed(&self, lease: &Lease) -> bool {
+    pub fn has_recently_expired(&self, lease: &Lease) -> bool {
         let state = lock(&self.state);
         lease.files.iter().filter_map(|path| state.armed.get(path)).any(|armed| {
             armed.renewed_at.elapsed_ms() >= LEASE_KILL_MS

@@ -36,8 +36,8 @@ use self::bases::BaseRegistry;
 use self::round::{OutgoingPart, RoundOptions, RoundResult};
 use self::status::ReplicationStatus;
 use super::protocol::{PeerDialer, PeerWorker, SnapshotTransport};
-use super::reports::has_changed;
-use crate::orders::required_copy;
+use super::reports::status_differs;
+use crate::orders::decode_required_copy;
 use crate::unwind::{catch_panic, restart_on_panic};
 use crate::volumes::LocalVolumes;
 
@@ -60,7 +60,7 @@ pub(crate) struct Primaries {
     /// The active links, keyed by ticket.
     links: Mutex<BTreeMap<u64, Arc<ReplicationLink>>>,
     /// Tickets of the copies that received a [`final_round`], or `None` until the final rounds are over.
-    final_tickets: Mutex<Option<BTreeSet<u64>>>,
+    final_round_tickets: Mutex<Option<BTreeSet<u64>>>,
     bases: BaseRegistry,
     round_permits: Semaphore,
     full_send_permits: Semaphore,
@@ -88,7 +88,7 @@ struct RoundSchedule {
     due: Option<Instant>,
     failures: u32,
     /// Directories of all copies that the part's most recent container used.
-    partners: BTreeSet<PathBuf>,
+    group_dirs: BTreeSet<PathBuf>,
 }
 
 impl ReplicationLink {
@@ -113,7 +113,7 @@ impl Primaries {
             transport,
             dialer,
             links: Mutex::default(),
-            final_tickets: Mutex::default(),
+            final_round_tickets: Mutex::default(),
             bases: BaseRegistry::default(),
             round_permits: Semaphore::new(MAX_CONCURRENT_ROUNDS),
             full_send_permits: Semaphore::new(MAX_CONCURRENT_ROUNDS - 1),
@@ -152,7 +152,9 @@ impl Primaries {
         let mut links = lock(&self.links);
         let mut previous = std::mem::take(&mut *links);
         for item in items {
-            let (Ok(from), Ok(to)) = (required_copy(&item.from), required_copy(&item.to)) else {
+            let (Ok(from), Ok(to)) =
+                (decode_required_copy(&item.from), decode_required_copy(&item.to))
+            else {
                 continue;
             };
             let is_same =
@@ -184,7 +186,7 @@ impl Primaries {
             to,
             item: Mutex::new(item.clone()),
             status: Mutex::new(ReplicationStatus::new(item)),
-            schedule: Mutex::new(RoundSchedule { due, failures: 0, partners: BTreeSet::new() }),
+            schedule: Mutex::new(RoundSchedule { due, failures: 0, group_dirs: BTreeSet::new() }),
             last_heartbeat: Mutex::default(),
             status_changed: Notify::new(),
             cancellation: CancellationToken::new(),
@@ -204,7 +206,7 @@ impl Primaries {
     /// Polls whether the part's file system has failed. Never returns.
     async fn watch_disk(&self, link: &ReplicationLink) {
         loop {
-            let has_failed = self.transport.has_failed(&link.copy_dir).await;
+            let has_failed = self.transport.has_disk_failed(&link.copy_dir).await;
             lock(&link.status).record_disk_state(has_failed);
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -212,14 +214,14 @@ impl Primaries {
 
     fn publish_status(&self, link: &ReplicationLink) {
         if self.missed_final_round(link) {
-            lock(&link.status).mark_outdated();
+            lock(&link.status).mark_final_round_missed();
         }
         let is_enforced = !lock(&link.item).leased || self.volumes.leases.is_armed(&link.from);
         let report = lock(&link.status).report(link.ticket, is_enforced);
         let mut statuses = lock(&self.volumes.replication.statuses);
         let Some(report) = report else { return drop(statuses.remove(&link.ticket)) };
         let previous = statuses.insert(link.ticket, report.clone());
-        if previous.is_none_or(|previous| has_changed(&report, &previous)) {
+        if previous.is_none_or(|previous| status_differs(&report, &previous)) {
             let (volume, part) = (&link.from.volume, link.from.part);
             let (state, trouble) = (report.state(), report.trouble);
             tracing::info!(volume, %part, ?state, trouble, "status of a second copy changed");
@@ -237,14 +239,14 @@ impl Primaries {
         if lock(&link.schedule).due.is_none_or(|due| due > started) {
             return;
         }
-        let (group, is_complete) = self.consistency_group(link);
+        let (group, is_whole_group) = self.consistency_group(link);
         if group.iter().any(|member| lock(&member.schedule).due.is_none()) {
             return;
         }
         group.iter().for_each(|member| lock(&member.schedule).due = None);
         let primaries = self.clone();
         running.spawn(async move {
-            let outcome = catch_panic(primaries.replicate(&group, is_complete, false)).await;
+            let outcome = catch_panic(primaries.replicate(&group, is_whole_group, false)).await;
             let outcome = outcome.unwrap_or_else(|error| {
                 group.iter().for_each(|member| {
                     lock(&member.status).record_round_failure(error.to_string(), false)
@@ -257,7 +259,7 @@ impl Primaries {
                 let mut schedule = lock(&member.schedule);
                 schedule.failures = if outcome.is_ok() { 0 } else { schedule.failures + 1 };
                 schedule.due = Some(match schedule.failures {
-                    0 if is_complete => started + round_interval,
+                    0 if is_whole_group => started + round_interval,
                     0 => started,
                     failures => {
                         Instant::now()
@@ -268,25 +270,25 @@ impl Primaries {
         });
     }
 
-    /// Runs one round for a group, and updates the status of its members. If `is_complete` is false, the round is the
-    /// initial sync of a copy that has not yet joined its consistency group. `is_last` means that the tasks have
-    /// stopped, for a move or a planned stop.
+    /// Runs one round for a group, and updates the status of its members. If `is_whole_group` is false, the round is
+    /// the initial sync of a copy that has not yet joined its consistency group. `is_final_round` means that the tasks
+    /// have stopped, for a move or a planned stop.
     async fn replicate(
         &self,
         group: &[Arc<ReplicationLink>],
-        is_complete: bool,
-        is_last: bool,
+        is_whole_group: bool,
+        is_final_round: bool,
     ) -> io::Result<RoundResult> {
         let parts = group.iter().map(|member| OutgoingPart {
             ticket: member.ticket,
             copy_dir: member.copy_dir.clone(),
             to: member.to.clone(),
             size_bytes: lock(&member.item).size_bytes,
-            link: (!is_last).then(|| member.clone()),
+            link: (!is_final_round).then(|| member.clone()),
         });
         let parts: Vec<OutgoingPart> = parts.collect();
         let peer = group.first().ok_or(io::ErrorKind::InvalidInput)?.peer();
-        let options = RoundOptions { is_move: false, urgent: is_last, round: None };
+        let options = RoundOptions { is_move: false, urgent: is_final_round, round: None };
         let cancellation =
             select_all(group.iter().map(|member| Box::pin(member.cancellation.cancelled())));
         let outcome = tokio::select! {
@@ -297,8 +299,10 @@ impl Primaries {
         for (index, member) in group.iter().enumerate() {
             let mut status = lock(&member.status);
             match &outcome {
-                Ok(result) => status
-                    .record_round(result.confirmed(index), is_complete.then_some(result.as_of)),
+                Ok(result) => status.record_round(
+                    result.confirmed_round(index),
+                    is_whole_group.then_some(result.as_of),
+                ),
                 Err(error) => status.record_round_failure(
                     error_chain(error),
                     round::is_data_lost(error, &member.copy_dir),

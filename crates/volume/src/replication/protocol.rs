@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster_identity::TlsIdentity;
-use cluster_network::mesh::{IdentityTls, connect_worker};
+use cluster_network::mesh::{IdentityTls, connect_for_volume_data};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader};
 use tokio::time::Instant;
@@ -52,7 +52,7 @@ pub trait SnapshotTransport: Send + Sync {
     /// not durable yet. The stream is untrusted, and cannot change anything outside `dir`. Cancel-safe.
     async fn receive(&self, dir: &Path, from: &mut DynReader<'_>) -> io::Result<()>;
     /// Returns whether the file system has become read-only after I/O errors.
-    async fn has_failed(&self, copy_dir: &Path) -> bool;
+    async fn has_disk_failed(&self, copy_dir: &Path) -> bool;
     /// Shrinks the image to this size if it is larger. Cancel-safe.
     async fn shrink(&self, _copy_dir: &Path, _size_bytes: u64) -> io::Result<()> {
         Ok(())
@@ -91,7 +91,7 @@ impl SnapshotId {
 }
 
 /// Returns the number of the round after `newest`. The upper 32 bits are a counter. The lower 32 bits are random, so
-/// that only rounds that were created together have the same number, even if two nodes acted independently.
+/// that two nodes that create rounds independently do not give different data the same number.
 pub fn next_round(newest: u64) -> io::Result<u64> {
     let count = u32::try_from((newest >> 32) + 1);
     let count = count.map_err(|_| io::Error::other(format!("no round follows {newest}")))?;
@@ -131,7 +131,7 @@ impl PeerDialer for MeshDialer {
         let address: Option<IpAddr> = peer.address.parse().ok();
         let address = address.zip(u16::try_from(peer.mesh_port).ok()).map(SocketAddr::from);
         let address = address.ok_or_else(|| io::Error::other("the other node has no address"))?;
-        Ok(Box::new(connect_worker(&self.0, &peer.node_id, address).await?))
+        Ok(Box::new(connect_for_volume_data(&self.0, &peer.node_id, address).await?))
     }
 }
 
@@ -165,7 +165,7 @@ const MAX_REQUEST_LINE_BYTES: u64 = 64 << 10;
 
 /// A connection from another worker, whose request line has been read.
 pub struct IncomingConnection<C> {
-    pub sender: Option<String>,
+    pub sender_node_id: Option<String>,
     pub request_line: String,
     pub stream: BufReader<C>,
 }
@@ -174,13 +174,14 @@ impl<C: PeerConnection> IncomingConnection<C> {
     pub async fn read(stream: C) -> io::Result<Self> {
         let (mut stream, mut line) = (BufReader::new(stream), String::new());
         (&mut stream).take(MAX_REQUEST_LINE_BYTES).read_line(&mut line).await?;
-        // The mesh sends the peer's node id before the request, unless the traffic process is from an earlier release.
+        // The traffic process (the mesh proxy on this node) writes the peer's node id on a line before the JSON
+        // request. Earlier releases omit that line.
         let mut sender = None;
         if !line.starts_with('{') {
             sender = Some(line.trim_end().to_owned());
             line.clear();
             (&mut stream).take(MAX_REQUEST_LINE_BYTES).read_line(&mut line).await?;
         }
-        Ok(Self { sender, request_line: line, stream })
+        Ok(Self { sender_node_id: sender, request_line: line, stream })
     }
 }

@@ -16,7 +16,7 @@ pub struct ReplicationReports {
     /// Status of each second copy that this node replicates to, keyed by ticket.
     pub(crate) statuses: Mutex<BTreeMap<u64, pb::ShippedPart>>,
     /// Takeover results of the second copies on this node, keyed by ticket.
-    pub(crate) ready: Mutex<BTreeMap<u64, pb::ReadyPart>>,
+    pub(crate) takeover_results: Mutex<BTreeMap<u64, pb::ReadyPart>>,
     /// The time up to which each second copy on this node has all writes, keyed by its directory.
     pub(crate) as_of: Mutex<BTreeMap<PathBuf, PastInstant>>,
 }
@@ -24,10 +24,10 @@ pub struct ReplicationReports {
 impl ReplicationReports {
     /// Returns the statuses that differ from the managers' view, and the results of requested takeovers.
     pub fn report(&self, work: &pb::VolumeWork) -> (Vec<pb::ShippedPart>, Vec<pb::ReadyPart>) {
-        let (statuses, ready) = (lock(&self.statuses), lock(&self.ready));
+        let (statuses, ready) = (lock(&self.statuses), lock(&self.takeover_results));
         let statuses = work.ship.iter().filter_map(|item| {
             let status = statuses.get(&item.ticket)?;
-            has_changed(status, &item.known.clone().unwrap_or_default()).then(|| status.clone())
+            status_differs(status, &item.known.clone().unwrap_or_default()).then(|| status.clone())
         });
         let ready = work.hold.iter().filter_map(|item| {
             ready.get(&item.ticket).filter(|ready| ready.takeover == item.takeover).cloned()
@@ -36,12 +36,12 @@ impl ReplicationReports {
     }
 
     /// Returns the replication lag of a second copy on this node: the copy has all writes that are older than this.
-    pub fn age_ms(&self, copy_dir: &Path) -> Option<u64> {
+    pub fn lag_ms(&self, copy_dir: &Path) -> Option<u64> {
         lock(&self.as_of).get(copy_dir).map(|as_of| as_of.age_ms())
     }
 }
 
-pub(crate) fn has_changed(status: &pb::ShippedPart, known: &pb::ShippedPart) -> bool {
+pub(crate) fn status_differs(status: &pb::ShippedPart, known: &pb::ShippedPart) -> bool {
     (status.state, &status.trouble, status.home_failed)
         != (known.state, &known.trouble, known.home_failed)
 }

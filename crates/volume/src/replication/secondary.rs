@@ -6,8 +6,8 @@
 //!
 //! *Guarantee.* A heartbeat response is a promise not to take over during the lease. It is sent only while this
 //! process's newest work orders list the copy, the ticket and the sender, and order no takeover. A takeover waits for a
-//! full lease after the last response. A restarted process does not know its predecessor's promises, so it counts from
-//! the time when it first learned of the copy.
+//! full lease after the last response. A restarted worker does not know when it last responded, so it counts the lease
+//! from the time when it first learned of the copy.
 
 mod receive;
 mod reconcile;
@@ -31,7 +31,7 @@ use super::protocol::messages::{
     self, DynBufReader, HeartbeatRequest, HeartbeatResponse, PeerReply, ReplicationRequest,
 };
 use super::protocol::{DynWriter, PastInstant, SnapshotTransport};
-use crate::orders::required_copy;
+use crate::orders::decode_required_copy;
 use crate::volumes::LocalVolumes;
 
 /// Maximum number of snapshots that are received concurrently. Full sends leave one permit for incremental ones.
@@ -54,7 +54,7 @@ struct Secondary {
     /// Held while the copy's rounds are modified.
     store_lock: Arc<tokio::sync::Mutex<()>>,
     /// Counts the offered rounds. A new offer aborts the previous round, whose sender may have disappeared long ago.
-    offers: watch::Sender<u64>,
+    offer_count: watch::Sender<u64>,
     state: Mutex<SecondaryState>,
     /// Notified when `state` has changed and must be persisted.
     state_changed: Notify,
@@ -92,7 +92,7 @@ impl Secondaries {
             let items = desired.borrow_and_update().hold.clone();
             let previous = std::mem::take(&mut reconcilers);
             for item in items {
-                let Ok(copy) = required_copy(&item.copy) else { continue };
+                let Ok(copy) = decode_required_copy(&item.copy) else { continue };
                 let secondary = self.get_or_create(&self.volumes.node.dirs.copy_dir(&copy));
                 let handle = match previous.iter().find(|(old, ..)| *old == item) {
                     Some((.., handle)) => handle.clone(),
@@ -106,7 +106,7 @@ impl Secondaries {
                 }
             }
             let reports = &self.volumes.replication;
-            lock(&reports.ready).retain(|ticket, ready| {
+            lock(&reports.takeover_results).retain(|ticket, ready| {
                 reconcilers
                     .iter()
                     .any(|(entry, ..)| (entry.ticket, entry.takeover) == (*ticket, ready.takeover))
@@ -132,7 +132,7 @@ impl Secondaries {
             Arc::new(Secondary {
                 copy_dir: copy_dir.to_owned(),
                 store_lock: Arc::default(),
-                offers: watch::Sender::new(0),
+                offer_count: watch::Sender::new(0),
                 state: Mutex::new(state),
                 state_changed: Notify::new(),
             })
@@ -242,6 +242,7 @@ fn find_hold_order<'a>(
     let item = item.filter(|item| sender.is_none_or(|sender| sender == item.from_node_id));
     match item {
         None => Err(io::Error::other("the managers have not told it to hold this copy")),
+        // A mutant is a deliberate bug that tests can switch on, to prove that they detect it.
         Some(item) if item.takeover != 0 && !is(Mutant::AnswerAfterOrder) => {
             Err(io::Error::other("the second copy takes over"))
         }
@@ -250,5 +251,5 @@ fn find_hold_order<'a>(
 }
 
 fn is_same_copy(pb_copy: &Option<pb::PartCopy>, copy: &PartCopy) -> bool {
-    required_copy(pb_copy).is_ok_and(|decoded| decoded == *copy)
+    decode_required_copy(pb_copy).is_ok_and(|decoded| decoded == *copy)
 }

@@ -31,7 +31,7 @@ use super::protocol::simulated::SimulatedTransport;
 use super::protocol::{PeerConnection, PeerDialer, PeerWorker, SnapshotTransport};
 use crate::dirs::VolumeDirs;
 use crate::node::testing;
-use crate::orders::required_copy;
+use crate::orders::decode_required_copy;
 use crate::storage::file_systems::simulated::SimulatedFileSystems;
 use crate::storage::file_systems::{FileSystems, StorageFormat};
 use crate::storage::subvolumes::CopySubvolumes;
@@ -44,7 +44,7 @@ const FORMAT: StorageFormat = StorageFormat { size_bytes: btrfs::MIN_IMAGE_BYTES
 struct TestNetwork {
     workers: Mutex<BTreeMap<String, (Arc<ReplicationService>, CancellationToken)>>,
     /// Number of bytes that the dialing workers have sent.
-    bytes: AtomicU64,
+    sent_bytes: AtomicU64,
     /// While true, connections that carry rounds are stalled.
     stalled: watch::Sender<bool>,
     /// While true, every attempt to connect panics.
@@ -71,7 +71,7 @@ impl PeerDialer for TestDialer {
                 if *is_round.get_or_insert(buffer.starts_with(b"{\"round\"")) {
                     drop(net.stalled.subscribe().wait_for(|stalled| !stalled).await);
                 }
-                net.bytes.fetch_add(read as u64, Ordering::Relaxed);
+                net.sent_bytes.fetch_add(read as u64, Ordering::Relaxed);
                 to_server.write_all(&buffer[..read]).await?;
             }
             to_server.shutdown().await
@@ -93,19 +93,19 @@ struct TestWorker {
     replication: Arc<ReplicationService>,
     net: Arc<TestNetwork>,
     stopped: CancellationToken,
-    is_real: bool,
+    uses_real_btrfs: bool,
 }
 
 impl TestWorker {
-    fn start(id: &str, root: &Path, net: &Arc<TestNetwork>, is_real: bool) -> Self {
+    fn start(id: &str, root: &Path, net: &Arc<TestNetwork>, uses_real_btrfs: bool) -> Self {
         let dirs = testing::dirs(&root.join(id));
         let (file_systems, transport): (Arc<dyn FileSystems>, Arc<dyn SnapshotTransport>) =
-            if is_real {
+            if uses_real_btrfs {
                 (testing::image_files(dirs.clone()), Arc::new(BtrfsTransport))
             } else {
                 (Arc::new(SimulatedFileSystems), Arc::new(SimulatedTransport))
             };
-        Self::start_with(id, dirs, net, (file_systems, transport), is_real)
+        Self::start_with(id, dirs, net, (file_systems, transport), uses_real_btrfs)
     }
 
     fn start_with(
@@ -113,16 +113,16 @@ impl TestWorker {
         dirs: VolumeDirs,
         net: &Arc<TestNetwork>,
         (file_systems, transport): (Arc<dyn FileSystems>, Arc<dyn SnapshotTransport>),
-        is_real: bool,
+        uses_real_btrfs: bool,
     ) -> Self {
-        fs::create_dir_all(dirs.parts()).expect("created");
+        fs::create_dir_all(dirs.parts_dir()).expect("created");
         let volumes = testing::volumes(id, id, dirs, file_systems);
         let dialer = Arc::new(TestDialer(id.to_owned(), net.clone()));
         let (replication, stopped) =
             (ReplicationService::new(volumes.clone(), transport, dialer), CancellationToken::new());
         tokio::spawn(stopped.clone().run_until_cancelled_owned(replication.clone().run()));
         lock(&net.workers).insert(id.to_owned(), (replication.clone(), stopped.clone()));
-        Self { volumes, replication, net: net.clone(), stopped, is_real }
+        Self { volumes, replication, net: net.clone(), stopped, uses_real_btrfs }
     }
 
     fn stop(&self) {
@@ -134,21 +134,29 @@ impl TestWorker {
     fn restart(&self) -> Self {
         self.stop();
         let node = &self.volumes.node;
-        Self::start(&node.id, node.dirs.root().parent().expect("a root"), &self.net, self.is_real)
+        Self::start(
+            &node.id,
+            node.dirs.root().parent().expect("a root"),
+            &self.net,
+            self.uses_real_btrfs,
+        )
     }
 
     /// Sends the worker the orders to replicate these parts as their primary.
-    fn ship(&self, ship: &[pb::ShipPart]) {
+    fn set_primary_orders(&self, ship: &[pb::ShipPart]) {
         self.volumes.set_desired(pb::VolumeWork { ship: ship.to_vec(), ..Default::default() });
     }
 
     /// Sends the worker the orders to hold these second copies.
-    fn hold(&self, hold: &[pb::HoldPart]) {
+    fn set_secondary_orders(&self, hold: &[pb::HoldPart]) {
         self.volumes.set_desired(pb::VolumeWork { hold: hold.to_vec(), ..Default::default() });
     }
 
     fn copy_dir(&self, volume: u64, epoch: u64) -> PathBuf {
-        self.volumes.node.dirs.copy_dir(&required_copy(&pb_copy(volume, epoch)).expect("a copy"))
+        self.volumes
+            .node
+            .dirs
+            .copy_dir(&decode_required_copy(&pb_copy(volume, epoch)).expect("a copy"))
     }
 
     fn subvolumes(&self, volume: u64, epoch: u64) -> CopySubvolumes {

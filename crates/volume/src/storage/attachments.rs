@@ -70,6 +70,7 @@ impl AttachmentTable {
             let mut changes = self.0.subscribe();
             let attached = self.0.send_if_modified(|table| {
                 let is_free = !attachment.alone
+                    // A mutant is a deliberate bug that tests can switch on, to prove that they detect it.
                     || is(Mutant::ForgottenHold)
                     || table.iter().all(|(other, existing)| {
                         *other == task || !existing.conflicts_with(attachment)
@@ -98,7 +99,7 @@ impl AttachmentTable {
     }
 
     /// Returns each attached task with the directories of its copies.
-    pub fn containers(&self) -> Vec<(TaskId, Vec<PathBuf>)> {
+    pub fn copies_by_task(&self) -> Vec<(TaskId, Vec<PathBuf>)> {
         self.0
             .borrow()
             .iter()

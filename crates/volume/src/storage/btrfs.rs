@@ -17,8 +17,8 @@ use super::image_files::run;
 pub const MIN_IMAGE_BYTES: u64 = 128 << 20;
 /// The kernel refuses to resize a btrfs to less than this.
 pub(crate) const MIN_RESIZE_BYTES: u64 = 256 << 20;
-/// Discards would release the image's preallocated space. Databases overwrite pages in place, and a read must not count
-/// as a change.
+/// `nodiscard` keeps the image's preallocated space, which discards would release. `nodatacow` lets databases overwrite
+/// pages in place. `noatime` keeps a read from counting as a change that must be replicated.
 pub(crate) const MOUNT_OPTIONS: &str = "nodiscard,nodatacow,noatime";
 
 const RECLAIM_TIMEOUT: &str = "60s";
@@ -55,7 +55,8 @@ pub(crate) enum UnsupportedReason {
 
 /// Checks that this host can create and mount btrfs images. `directory` may be any existing directory.
 ///
-/// This runs before each session. Unlike `doctor`, it creates no test image, which would delay the first heartbeat.
+/// This runs before each session with a manager. Unlike the `doctor` command, it creates no test image, which would
+/// delay the first heartbeat.
 pub(crate) fn check_support(directory: &Path) -> Result<(), UnsupportedReason> {
     check_programs(&std::env::var_os("PATH").unwrap_or_default())?;
     if !kernel_supports("btrfs", directory) {
@@ -93,7 +94,7 @@ fn kernel_supports(file_system: &str, directory: &Path) -> bool {
 }
 
 /// Returns the size of the file system in an image, or `None` if it is not btrfs.
-pub(crate) fn size(image: &File) -> io::Result<Option<u64>> {
+pub(crate) fn file_system_size(image: &File) -> io::Result<Option<u64>> {
     let field = |offset: u64| {
         let mut bytes = [0; 8];
         image.read_exact_at(&mut bytes, SUPERBLOCK_OFFSET + offset).map(|()| bytes)
@@ -152,7 +153,7 @@ pub(crate) fn delete(subvolume: &Path) -> io::Result<()> {
 /// Deletes a subvolume with its nested subvolumes. These are found by inode number: tasks choose their names, so a
 /// listing cannot be parsed safely.
 pub(crate) fn delete_recursively(subvolume: &Path) -> io::Result<()> {
-    if find_nested(subvolume)?.is_none() {
+    if find_nested_subvolume(subvolume)?.is_none() {
         return delete(subvolume);
     }
     let (mut directories, mut found) = (vec![subvolume.to_owned()], Vec::new());
@@ -197,7 +198,7 @@ pub(crate) fn exclusive_bytes(subvolume: &Path) -> io::Result<u64> {
     })
 }
 
-pub(crate) fn find_nested(subvolume: &Path) -> io::Result<Option<String>> {
+pub(crate) fn find_nested_subvolume(subvolume: &Path) -> io::Result<Option<String>> {
     if !subvolume.try_exists()? {
         return Ok(None);
     }

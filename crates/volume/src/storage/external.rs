@@ -28,7 +28,8 @@ static SHARED_MOUNT_LOCK: Mutex<()> = Mutex::new(());
 /// Returns the volume's mount point for a task. As in Docker, all tasks of a node share a tmpfs volume, because
 /// applications put their sockets there.
 pub fn mount_point(dirs: &VolumeDirs, task: TaskId, volume: &AssignedVolume) -> PathBuf {
-    shared_mount_point(dirs, volume).unwrap_or_else(|| dirs.task_mounts(task).join(&volume.name))
+    shared_mount_point(dirs, volume)
+        .unwrap_or_else(|| dirs.task_mounts_dir(task).join(&volume.name))
 }
 
 /// Returns the mount point of a shared volume, or `None` if each task mounts the volume separately.
@@ -39,7 +40,7 @@ pub fn shared_mount_point(dirs: &VolumeDirs, volume: &AssignedVolume) -> Option<
 }
 
 /// Unmounts a shared volume if the task that held this reference was its last user.
-pub fn release(dirs: &VolumeDirs, mount_ref: &MountRef) {
+pub fn unmount_if_last_user(dirs: &VolumeDirs, mount_ref: &MountRef) {
     let _guard = lock(&SHARED_MOUNT_LOCK);
     let dir = mount_ref.copy_dir();
     if dir.starts_with(dirs.shared_mount("")) && mount_ref.is_exclusive() {
@@ -57,7 +58,7 @@ pub fn mount(
 ) -> Result<PathBuf, MountError> {
     let name = &volume.name;
     let dir = mount_point(&node.dirs, task, volume);
-    let failed = |source| MountError::Directory { name: name.clone(), source };
+    let failed = |source| MountError::PrepareDirectory { name: name.clone(), source };
     let _guard = shared_mount_point(&node.dirs, volume).map(|_| lock(&SHARED_MOUNT_LOCK));
     fs::create_dir_all(&dir).map_err(failed)?;
     if is_mounted(&dir).map_err(failed)? {
@@ -70,7 +71,7 @@ pub fn mount(
     let options = resolve_addresses(option("type"), option("o"), option("device"), resolve_host);
     let options = options.map_err(|(host, source)| {
         let name = name.clone();
-        MountError::Address { name, host, source }
+        MountError::ResolveHost { name, host, source }
     })?;
     let device = mount_source(&node.allowed_binds, option("type"), &options, option("device"))
         .map_err(|reason| MountError::Mount { name: name.clone(), reason })?;

@@ -74,15 +74,15 @@ pub trait FileSystems: Send + Sync {
     }
 
     /// Creates an empty subvolume. This and all following methods apply to btrfs only.
-    fn create(&self, subvolume: &Path) -> io::Result<()>;
+    fn create_subvolume(&self, subvolume: &Path) -> io::Result<()>;
     /// Creates a snapshot atomically and durably. Fails if `to` exists.
     fn snapshot(&self, from: &Path, to: &Path, writable: bool) -> io::Result<()>;
     /// Deletes a subvolume. A missing subvolume is not an error.
-    fn delete(&self, subvolume: &Path) -> io::Result<()>;
+    fn delete_subvolume(&self, subvolume: &Path) -> io::Result<()>;
     /// Deletes a subvolume and the subvolumes that a task created inside it. Simulated file systems have no nested
     /// subvolumes.
     fn delete_recursively(&self, subvolume: &Path) -> io::Result<()> {
-        self.delete(subvolume)
+        self.delete_subvolume(subvolume)
     }
     /// Waits until the space of deleted subvolumes is free.
     fn reclaim(&self, copy_dir: &Path) -> io::Result<()>;
@@ -93,7 +93,7 @@ pub trait FileSystems: Send + Sync {
     }
     /// Returns the path of a subvolume inside this one, relative to the copy's root. Simulated file systems have no
     /// nested subvolumes.
-    fn find_nested(&self, _subvolume: &Path) -> io::Result<Option<String>> {
+    fn find_nested_subvolume(&self, _subvolume: &Path) -> io::Result<Option<String>> {
         Ok(None)
     }
     fn is_read_only(&self, subvolume: &Path) -> io::Result<bool>;

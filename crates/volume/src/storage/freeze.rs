@@ -15,8 +15,8 @@ use crate::node::container_id;
 use crate::unwind::blocking;
 use crate::volumes::LocalVolumes;
 
-/// Maximum freeze duration for each attempt. If a disk never completes its snapshots within the short limit, a longer
-/// freeze is better than a replica that is never current.
+/// Maximum freeze duration for each attempt. The last attempt has a longer limit, because on a slow disk the short
+/// attempts would always fail and the replica would never become current.
 const FREEZE_LIMITS: [Duration; 4] =
     [SHORT_FREEZE, SHORT_FREEZE, SHORT_FREEZE, Duration::from_secs(1)];
 const SHORT_FREEZE: Duration = Duration::from_millis(100);
@@ -77,7 +77,7 @@ pub(crate) async fn snapshot(
 }
 
 fn tasks_using(volumes: &LocalVolumes, copies: &[CopySubvolumes]) -> Vec<TaskId> {
-    let mut containers = volumes.attachments.containers();
+    let mut containers = volumes.attachments.copies_by_task();
     containers.retain(|(_, dirs)| {
         copies.iter().any(|copy| dirs.iter().any(|dir| dir == copy.copy_dir()))
     });

@@ -1,8 +1,8 @@
 //! Copies (local instances of a volume's data) with a size limit. Each is a file system in a fully preallocated image
 //! file. A task that fills it gets "no space left", and other tasks are not affected.
 //!
-//! The data is in a subdirectory, because the root of the file system contains `lost+found`, which databases would not
-//! accept.
+//! The data is in a subdirectory, because the root of the file system contains `lost+found`, and databases refuse to
+//! initialize a directory that is not empty.
 //!
 //! The file system is ext4, or btrfs if the volume needs snapshots or a second copy. The type is detected from the
 //! image.
@@ -68,7 +68,7 @@ pub fn open(
     if file_systems.mount(mount_ref, format)? == FileSystemKind::Btrfs {
         subvolumes.ensure_data()?;
     }
-    Ok(subvolumes.data())
+    Ok(subvolumes.data_path())
 }
 
 /// Creates the data directory that [`open`] returned, unless it exists. Blocking.
@@ -98,7 +98,7 @@ pub fn ensure_size(
 }
 
 /// Returns the usage of an image, or `None` if it is not mounted. Blocks briefly.
-pub fn measure(copy_dir: &Path, size_bytes: u64) -> io::Result<Option<ImageUsage>> {
+pub fn measure_usage(copy_dir: &Path, size_bytes: u64) -> io::Result<Option<ImageUsage>> {
     let image = image_path(copy_dir);
     if !is_mounted(copy_dir)? {
         return Ok(None);
@@ -121,7 +121,7 @@ pub fn measure(copy_dir: &Path, size_bytes: u64) -> io::Result<Option<ImageUsage
 pub fn capacity(dirs: &VolumeDirs) -> io::Result<u64> {
     let space = statvfs(dirs.root())?;
     let mut allocated = 0;
-    for volume in list_dir(&dirs.parts())? {
+    for volume in list_dir(&dirs.parts_dir())? {
         for file in
             list_dir(&volume)?.iter().filter(|path| path.extension() == Some("img".as_ref()))
         {

@@ -1,6 +1,6 @@
-//! Tracks the users of the directory of each copy (a local instance of a volume's data), including users that only hold
-//! its path so far. The file system must stay mounted while it has users. Otherwise writes would go to the underlying
-//! directory instead of the volume.
+//! Counts the references to each copy (a local instance of a volume's data). A reference is needed as soon as code
+//! holds the copy's path, even before it opens a file. The file system must stay mounted while it has references, or
+//! writes would go to the underlying directory instead of the volume.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};

@@ -47,8 +47,8 @@ pub struct DataHistory {
     pub writers: Vec<ServiceRevision>,
     /// The newest pre-update snapshot. Inside such a snapshot, this describes the snapshot itself.
     pub snapshot: SnapshotInfo,
-    /// Identifies the set-aside data that this data replaced. It includes the copy's name, because restores carry
-    /// metadata into other volumes.
+    /// Marks a completed [`CopySubvolumes::replace`], as `COPY~NUMBER` of the data that was set aside. The number alone
+    /// would be ambiguous, because a restore can carry this metadata into another volume.
     pub replaced: String,
 }
 
@@ -84,7 +84,7 @@ impl CopySubvolumes {
         &self.copy_dir
     }
 
-    pub fn data(&self) -> PathBuf {
+    pub fn data_path(&self) -> PathBuf {
         self.copy_dir.join("data")
     }
 
@@ -111,12 +111,12 @@ impl CopySubvolumes {
     pub fn snapshot(&self, kind: SubvolumeKind, number: u64) -> io::Result<PathBuf> {
         self.ensure_dir(kind)?;
         let path = self.path(kind, number);
-        self.file_systems.snapshot(&self.data(), &path, false).map(|()| path)
+        self.file_systems.snapshot(&self.data_path(), &path, false).map(|()| path)
     }
 
     /// Deletes a subvolume. A missing subvolume is not an error.
     pub fn delete(&self, kind: SubvolumeKind, number: u64) -> io::Result<()> {
-        self.file_systems.delete(&self.path(kind, number))
+        self.file_systems.delete_subvolume(&self.path(kind, number))
     }
 
     pub fn space(&self) -> io::Result<FileSystemSpace> {
@@ -129,7 +129,7 @@ impl CopySubvolumes {
     }
 
     /// Waits until the space of deleted subvolumes is free.
-    pub fn reclaim(&self) -> io::Result<()> {
+    pub fn reclaim_space(&self) -> io::Result<()> {
         self.file_systems.reclaim(&self.copy_dir)
     }
 
@@ -146,7 +146,7 @@ impl CopySubvolumes {
     /// Creates `data` if it is missing. A second copy is promoted from its newest round. A new copy gets an empty
     /// subvolume, which its first task populates and renames.
     pub fn ensure_data(&self) -> io::Result<()> {
-        let data = self.data();
+        let data = self.data_path();
         if data.try_exists()? {
             return Ok(());
         }
@@ -159,27 +159,27 @@ impl CopySubvolumes {
                 self.file_systems.snapshot(&self.path(SubvolumeKind::Round, round), &data, true)
             }
             None if volume_staging_path(&data).try_exists()? => Ok(()),
-            None => self.file_systems.create(&volume_staging_path(&data)),
+            None => self.file_systems.create_subvolume(&volume_staging_path(&data)),
         }
     }
 
     /// Renames `data` to `aside/NUMBER`, if it exists.
     pub fn set_aside(&self, number: u64) -> io::Result<()> {
         let _lock = self.lock_exclusive()?;
-        if !self.data().try_exists()? {
+        if !self.data_path().try_exists()? {
             return Ok(());
         }
         self.ensure_dir(SubvolumeKind::SetAside)?;
         self.touch_data()?;
         let aside = self.path(SubvolumeKind::SetAside, number);
-        renameat_with(CWD, self.data(), CWD, aside, RenameFlags::NOREPLACE)?;
+        renameat_with(CWD, self.data_path(), CWD, aside, RenameFlags::NOREPLACE)?;
         self.file_systems.sync(&self.copy_dir)
     }
 
     /// Deletes `data` with any nested subvolumes. The managers order this only if the primary has all of these files.
     pub fn delete_data(&self) -> io::Result<()> {
         let _lock = self.lock_exclusive()?;
-        self.file_systems.delete_recursively(&self.data())?;
+        self.file_systems.delete_recursively(&self.data_path())?;
         self.file_systems.sync(&self.copy_dir)
     }
 
@@ -187,21 +187,21 @@ impl CopySubvolumes {
     /// changes nothing, even after later writes.
     pub fn replace(&self, source: &Path, number: u64) -> io::Result<()> {
         let _lock = self.lock_exclusive()?;
-        let (data, staging) = (self.data(), self.copy_dir.join(STAGING_NAME));
+        let (data, staging) = (self.data_path(), self.copy_dir.join(STAGING_NAME));
         // Earlier releases replaced data that had a nested subvolume. The only copy of that subvolume is then in the
         // staging subvolume.
-        if let Some(nested) = self.file_systems.find_nested(&staging)? {
+        if let Some(nested) = self.file_systems.find_nested_subvolume(&staging)? {
             return Err(io::Error::other(format!(
                 "an earlier rollback left the btrfs subvolume {} on the volume's node: save its files, and remove it \
                  with `btrfs subvolume delete`",
                 self.copy_dir.join(nested).display()
             )));
         }
-        self.file_systems.delete(&staging)?;
+        self.file_systems.delete_subvolume(&staging)?;
         if self.has_replaced(number)? {
             return self.file_systems.sync(&self.copy_dir);
         }
-        if let Some(nested) = self.file_systems.find_nested(&data)? {
+        if let Some(nested) = self.file_systems.find_nested_subvolume(&data)? {
             return Err(io::Error::other(format!(
                 "`{}` in it is a btrfs subvolume, which cannot be set aside: replace it by a folder",
                 nested.strip_prefix("data/").unwrap_or(&nested)
@@ -219,8 +219,9 @@ impl CopySubvolumes {
             self.snapshot(SubvolumeKind::SetAside, number)?;
             // The exchange is atomic, because a copy without `data` would be mistaken for a second copy.
             renameat_with(CWD, &staging, CWD, &data, RenameFlags::EXCHANGE)?;
-            // An error would make the managers assume that the data is unchanged. The next replacement retries this.
-            if let Err(error) = self.file_systems.delete(&staging) {
+            // A failure is only logged, because the data has been replaced, and an error would make the managers assume
+            // that it is unchanged. The next replacement deletes the staging subvolume again.
+            if let Err(error) = self.file_systems.delete_subvolume(&staging) {
                 tracing::warn!(%error, path = %staging.display(), "failed to delete replaced data");
             }
         } else {
@@ -231,7 +232,7 @@ impl CopySubvolumes {
 
     /// Returns whether [`Self::replace`] has completed with this number.
     pub fn has_replaced(&self, number: u64) -> io::Result<bool> {
-        Ok(self.history(&self.data())?.replaced == self.aside_name(number))
+        Ok(self.history(&self.data_path())?.replaced == self.aside_name(number))
     }
 
     /// Deletes the set-aside data that users `removed`, or that has expired and is not `kept`. Returns whether any was
@@ -293,7 +294,7 @@ impl CopySubvolumes {
 
     /// Updates the ctime of `data`, from which [`Self::aside_age`] counts.
     fn touch_data(&self) -> io::Result<()> {
-        fs::set_permissions(self.data(), self.data().metadata()?.permissions())
+        fs::set_permissions(self.data_path(), self.data_path().metadata()?.permissions())
     }
 
     fn directory(&self, kind: SubvolumeKind) -> PathBuf {

@@ -26,17 +26,20 @@ pub fn measure(volumes: &LocalVolumes, parts: Vec<pb::SizedPart>) -> Vec<pb::Mea
         if !dir.exists() {
             return None;
         }
-        let base = pb::MeasuredPart { copy: part.copy, ..pb::MeasuredPart::default() };
+        let unmeasured = pb::MeasuredPart { copy: part.copy, ..pb::MeasuredPart::default() };
         if part.size_bytes == 0 {
-            return Some(pb::MeasuredPart { used_bytes: disk_usage(&dir, deadline).ok(), ..base });
+            return Some(pb::MeasuredPart {
+                used_bytes: disk_usage(&dir, deadline).ok(),
+                ..unmeasured
+            });
         }
-        let usage = image_files::measure(&dir, part.size_bytes).ok().flatten()?;
+        let usage = image_files::measure_usage(&dir, part.size_bytes).ok().flatten()?;
         Some(pb::MeasuredPart {
             used_bytes: Some(usage.used_bytes),
             size_bytes: usage.size_bytes,
             lacks_room: usage.resize_blocker.unwrap_or_default().to_owned(),
-            age_ms: volumes.replication.age_ms(&dir),
-            ..base
+            age_ms: volumes.replication.lag_ms(&dir),
+            ..unmeasured
         })
     });
     measured.collect()

@@ -45,7 +45,8 @@ pub struct RsyncRound {
     pub copy_dir: PathBuf,
     /// The directory that rsync writes to.
     pub data_dir: PathBuf,
-    /// Start of the unreliable mtimes, or `None` for the last round, during which no task writes.
+    /// Unix time in seconds from which mtimes are unreliable (see [`unreliable_since`]). It is `None` for the last
+    /// round, during which no task writes.
     pub doubtful_since: Option<i64>,
 }
 

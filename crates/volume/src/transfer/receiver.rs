@@ -16,7 +16,7 @@ use super::rsync::{begin_round, check_exit, end_round};
 use super::sandbox::{DESTINATION_DIR, SandboxMounts, rsync_command};
 use super::sender::TransferRequest;
 use crate::error::TransferError;
-use crate::orders::required_copy;
+use crate::orders::decode_required_copy;
 use crate::storage::file_systems::StorageFormat;
 use crate::volumes::LocalVolumes;
 
@@ -59,7 +59,7 @@ async fn receive_until_cancelled(
     let orders = desired.wait_for(|work| announced(work).is_some());
     let orders = tokio::time::timeout(WORK_ORDER_TIMEOUT, orders).await.ok().and_then(Result::ok);
     let item = orders.and_then(|work| announced(&work));
-    let Some(item) = item else { return Err(TransferError::NotOrdered { node }) };
+    let Some(item) = item else { return Err(TransferError::NoWorkOrder { node }) };
     if !is_allowed_sender(sender, &item) {
         return Err(TransferError::WrongSender { node });
     }
@@ -90,7 +90,9 @@ async fn receive(
     }
     let TransferRequest { ticket, args, doubtful_since } = request;
     let mount_ref = Arc::new(
-        volumes.mount_refs.acquire(volumes.node.dirs.copy_dir(&required_copy(&item.to)?), ticket),
+        volumes
+            .mount_refs
+            .acquire(volumes.node.dirs.copy_dir(&decode_required_copy(&item.to)?), ticket),
     );
     let format = StorageFormat { size_bytes: item.size_bytes, btrfs: item.btrfs };
     let data_dir = volumes.open(&mount_ref, format).await.map_err(failed)?;
@@ -104,7 +106,7 @@ async fn receive(
     });
     let mut rsync = rsync.map_err(TransferError::from_spawn).map_err(on_node)?;
     let (Some(mut stdin), Some(mut stdout)) = (rsync.stdin.take(), rsync.stdout.take()) else {
-        return Err(TransferError::RsyncPipes);
+        return Err(TransferError::RsyncPipesMissing);
     };
     let forward_input = async {
         let _ = tokio::io::copy_buf(reader, &mut stdin).await;
@@ -141,7 +143,7 @@ fn validate_args(args: Vec<String>) -> Result<Vec<String>, TransferError> {
         Some((first, others)) if first == "--server" && others.iter().all(is_allowed) => {
             Ok(options)
         }
-        _ => Err(TransferError::RsyncOptions(options)),
+        _ => Err(TransferError::ForbiddenRsyncOptions(options)),
     }
 }
 

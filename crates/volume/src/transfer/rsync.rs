@@ -65,8 +65,8 @@ pub async fn end_round(round: &RsyncRound) -> io::Result<()> {
     blocking(move || round.end()).await
 }
 
-/// Checks rsync's exit status. Errors that a writing task caused are tolerated, except in the `last` round.
-pub fn check_exit(output: &Output, last: bool) -> Result<(), TransferError> {
+/// Checks rsync's exit status. Errors that a writing task caused are tolerated, except in the last round.
+pub fn check_exit(output: &Output, is_last_round: bool) -> Result<(), TransferError> {
     let stderr = String::from_utf8_lossy(&output.stderr);
     let mut errors = stderr.lines().filter(|line| line.starts_with("rsync: "));
     let is_tolerable = match output.status.code() {
@@ -74,7 +74,7 @@ pub fn check_exit(output: &Output, last: bool) -> Result<(), TransferError> {
         Some(EXIT_PARTIAL) => errors.all(is_caused_by_writer),
         _ => false,
     };
-    if output.status.success() || is_tolerable && !last {
+    if output.status.success() || is_tolerable && !is_last_round {
         return Ok(());
     }
     let first = stderr.lines().find(|line| !line.trim().is_empty());

@@ -102,8 +102,8 @@ fn find_rsync() -> io::Result<PathBuf> {
 }
 
 pub fn run(args: &RsyncArgs) -> anyhow::Result<()> {
-    let Some(starter) = args.starter else { return reexec_in_pid_namespace() };
-    exit_with_parent(starter).context("tying rsync to its parent process")?;
+    let Some(parent_pid) = args.starter else { return reexec_in_pid_namespace() };
+    exit_with_parent(parent_pid).context("tying rsync to its parent process")?;
     let program = find_rsync().context(RSYNC_NOT_INSTALLED)?;
     enter_sandbox(args).context("creating the sandbox for rsync")?;
     let error = std::process::Command::new(program).args(&args.args).exec();

@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use cluster_identity::TlsIdentity;
-use cluster_network::mesh::{IdentityTls, MeshTls, connect_worker};
+use cluster_network::mesh::{IdentityTls, MeshTls, connect_for_volume_data};
 use cluster_pb::dispatcher::v1 as pb;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -26,7 +26,7 @@ use super::rsync::{ARCHIVE_ARGS, FIRST_ROUND_ARG, LATER_ROUND_ARG, check_exit, c
 use super::sandbox::{RSH_COMMAND, SOURCE_DIR, SandboxMounts, rsync_command};
 use super::{PartSender, frames};
 use crate::error::TransferError;
-use crate::orders::required_copy;
+use crate::orders::decode_required_copy;
 use crate::storage::file_systems::StorageFormat;
 use crate::storage::image_files;
 use crate::volumes::LocalVolumes;
@@ -72,7 +72,7 @@ impl PartSender for RsyncSender {
         let mut source_ref = None;
         let from = match item.path.as_str() {
             "" => {
-                let copy = volumes.node.dirs.copy_dir(&required_copy(&item.from)?);
+                let copy = volumes.node.dirs.copy_dir(&decode_required_copy(&item.from)?);
                 if item.written {
                     check_data_exists(&copy, item.size_bytes)?;
                 }
@@ -94,7 +94,7 @@ impl PartSender for RsyncSender {
                 size_bytes: target.size_bytes,
                 btrfs: target.btrfs,
             };
-            let to = acquire(volumes.node.dirs.copy_dir(&required_copy(&item.to)?));
+            let to = acquire(volumes.node.dirs.copy_dir(&decode_required_copy(&item.to)?));
             let dir = volumes.open(&to, item.stored.as_ref().map_or(format, format_of)).await?;
             local_target = Some((to, dir));
         }
@@ -125,7 +125,8 @@ impl PartSender for RsyncSender {
     }
 }
 
-/// Returns whether another round with running tasks would not shorten their downtime.
+/// Returns whether pre-copying should end: another round while the tasks run would not shorten the last round, during
+/// which they are stopped.
 fn has_converged(durations: &[Duration]) -> bool {
     match durations {
         [.., last] if *last < SHORT_ROUND_DURATION => true,
@@ -169,8 +170,9 @@ async fn send_to_peer(
     doubtful_since: Option<i64>,
 ) -> Result<(), TransferError> {
     let address: IpAddr =
-        item.address.parse().map_err(|_| TransferError::PeerAddress("address"))?;
-    let port = u16::try_from(item.mesh_port).map_err(|_| TransferError::PeerAddress("port"))?;
+        item.address.parse().map_err(|_| TransferError::InvalidPeerAddress("address"))?;
+    let port =
+        u16::try_from(item.mesh_port).map_err(|_| TransferError::InvalidPeerAddress("port"))?;
     let socket = PipeSocket::bind(volumes.node.dirs.rsync_socket(item.ticket))?;
     let mounts = SandboxMounts { from: Some(from), socket: Some(&socket.path), to: None };
     let mut rsync =
@@ -192,7 +194,7 @@ async fn send_to_peer(
             serde_json::to_vec(&TransferRequest { ticket: item.ticket, args, doubtful_since })?;
         request.push(b'\n');
         let address = SocketAddr::new(address, port);
-        let peer = connect_worker(tls, &item.node_id, address).await?;
+        let peer = connect_for_volume_data(tls, &item.node_id, address).await?;
         let (mut reader, mut writer) = tokio::io::split(peer);
         writer.write_all(&request).await?;
         writer.flush().await?;
@@ -229,7 +231,7 @@ async fn send_to_peer(
         Some(Err(error)) => Err(TransferError::Connection(error)),
         None => {
             check_exit(&output?, item.last)?;
-            Err(TransferError::Unconfirmed)
+            Err(TransferError::ReceiptNotConfirmed)
         }
     }
 }

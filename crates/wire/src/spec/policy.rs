@@ -56,7 +56,10 @@ pub(super) fn mode_to_pb(mode: ServiceMode) -> (pb::service_spec::Mode, u32) {
 }
 
 /// Parses a count such as `2` or a percentage such as `25%`. An empty string means 1.
-pub(super) fn parse_amount(field: &str, text: &str) -> Result<CountOrPercent, DecodeError> {
+pub(super) fn parse_count_or_percent(
+    field: &str,
+    text: &str,
+) -> Result<CountOrPercent, DecodeError> {
     let invalid = || {
         let escaped: String = text.chars().take(40).flat_map(char::escape_debug).collect();
         field_error(
@@ -90,7 +93,7 @@ pub(super) fn update_from_pb(
         )
     })?;
     Ok(UpdatePolicy {
-        parallelism: parse_amount(&format!("{field}.parallelism"), &policy.parallelism)?,
+        parallelism: parse_count_or_percent(&format!("{field}.parallelism"), &policy.parallelism)?,
         delay_ms: policy.delay_ms,
         monitor_ms: policy.monitor_ms.unwrap_or(defaults.monitor_ms),
         order: match order {

@@ -38,7 +38,7 @@ pub fn port_number(field: &str, value: u32) -> Result<u16, DecodeError> {
 }
 
 /// Encodes a port. Default values are left unspecified, which is how clients of older releases send them.
-pub fn to_pb(port: PortSpec, host: bool) -> pb::PortSpec {
+pub fn to_pb(port: PortSpec, is_host_port: bool) -> pb::PortSpec {
     let protocol = match port.protocol {
         TransportProtocol::Tcp => wire::Protocol::Unspecified,
         TransportProtocol::Udp => wire::Protocol::Udp,
@@ -52,7 +52,7 @@ pub fn to_pb(port: PortSpec, host: bool) -> pb::PortSpec {
     pb::PortSpec {
         published: port.published.into(),
         target: port.target.into(),
-        host,
+        host: is_host_port,
         protocol: protocol.into(),
         source: source.into(),
     }

@@ -8,6 +8,7 @@ use cluster_pb::types::v1 as pb;
 use super::{DecodeError, field_error};
 
 pub fn from_pb(spec: pb::VolumeSpec) -> Result<VolumeSpec, DecodeError> {
+    // `per` selects how the volume is divided into parts, which are its node-local instances.
     let per = match spec.per.as_str() {
         "" => None,
         text => Some(text.parse().map_err(|problem: String| field_error("per", problem))?),
@@ -26,8 +27,8 @@ fn protection_from_pb(protection: pb::VolumeProtection) -> Result<ProtectionSpec
     Ok(ProtectionSpec {
         second_copy: protection.copies == 2,
         max_loss_ms: protection.max_loss_ms,
-        // With one copy, zero snapshots is the default and is not stored. If `copies` is unset, an explicit zero must
-        // be kept, because the volume may still get a second copy.
+        // With `copies == 1`, zero snapshots is the default, so it is normalized to `None`. If `copies` is unset, the
+        // volume may still get a second copy, for which zero is not the default, so an explicit zero is kept.
         snapshots: protection.snapshots.filter(|count| *count > 0 || protection.copies != 1),
         backup_every_ms: protection.backup_every_ms,
         backup_keep: keep.map_err(|problem: String| field_error("backup_keep", problem))?,
@@ -56,6 +57,6 @@ pub fn to_pb(spec: &VolumeSpec) -> pb::VolumeSpec {
         per: spec.per.as_ref().map(PartScope::to_string).unwrap_or_default(),
         options: spec.options.clone(),
         size_bytes: spec.size_bytes,
-        protection: (!spec.protection.is_none()).then(|| protection_to_pb(&spec.protection)),
+        protection: (!spec.protection.is_unprotected()).then(|| protection_to_pb(&spec.protection)),
     }
 }

@@ -65,14 +65,15 @@ pub fn stalled_copy_remedy(node: &str) -> String {
     )
 }
 
-pub(super) fn failed_rollback(part: &VolumePart) -> Option<String> {
+pub(super) fn failed_rollback_text(part: &VolumePart) -> Option<String> {
     let (remedy, cause) = (non_empty(&part.rollback_remedy)?, &part.restored.as_ref()?.error);
     Some(format!("its rollback failed, and its tasks wait: {cause}; {remedy}"))
 }
 
-/// Warns if a takeover is impossible because the task also uses parts without a second copy. The remedy names only the
-/// first such part, and the warning remains until all of them are resolved.
-pub(super) fn blocked_takeover(part: &VolumePart) -> Option<String> {
+/// Returns the warning text if a takeover is impossible because the part's task also uses other parts that have no
+/// second copy (`uncopied_companions`). The remedy names only the first such part, and the warning remains until all of
+/// them are resolved.
+pub(super) fn blocked_takeover_text(part: &VolumePart) -> Option<String> {
     let (other, node) = (part.uncopied_companions.first()?, &part.second.as_ref()?.node);
     let remedy = if part.node_down {
         format!(

@@ -10,7 +10,7 @@ fn warnings(backup_every_ms: u64, part: VolumePart) -> String {
     let protection = Some(VolumeProtection { backup_every_ms, ..Default::default() });
     let spec = Some(VolumeSpec { protection, ..Default::default() });
     let volume = Volume { name: "db".into(), spec, ..Default::default() };
-    let all = for_part(&volume, &VolumePart { name: "1".into(), ..part }, 0);
+    let all = warnings_for_part(&volume, &VolumePart { name: "1".into(), ..part }, 0);
     all.into_iter().map(|warning| warning.text).collect::<Vec<_>>().join("\n")
 }
 
@@ -82,7 +82,7 @@ fn copy_node_is_listed_only_in_warning_about_that_copy() {
         backups: Some(PartBackups { overdue: true, ..Default::default() }),
         ..with_second_copy("late", "")
     };
-    let warnings = for_part(&Volume::default(), &part, 0);
+    let warnings = warnings_for_part(&Volume::default(), &part, 0);
     let nodes: Vec<_> = warnings.iter().map(|warning| warning.nodes.join(" ")).collect();
     assert_eq!(nodes, ["w1 w2", "w1 w3", "w1"]);
 }

@@ -56,6 +56,7 @@ struct StoredTask {
     /// Stored name of [`Assignment::withdrawn_version`].
     withdrawn: u64,
     target_ports: Vec<u16>,
+    /// Stored name of [`Assignment::generic_resources`].
     #[serde(default)]
     generic: Vec<(String, Vec<String>)>,
     #[serde(default)]
@@ -64,6 +65,7 @@ struct StoredTask {
     addresses: Vec<(String, Ipv4Addr)>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     volumes: Vec<AssignedVolume>,
+    /// Stored name of [`Assignment::rollout_gate`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     gate: Option<RolloutGate>,
     /// Index into `specs`.
@@ -90,11 +92,11 @@ pub fn save(path: &Path, table: &AssignmentTable) -> Result<(), AssignmentStoreE
             desired: assignment.desired,
             withdrawn: assignment.withdrawn_version,
             target_ports: assignment.target_ports.clone(),
-            generic: assignment.generic.clone(),
+            generic: assignment.generic_resources.clone(),
             stop_after_ms: assignment.stop_after_ms,
             addresses: assignment.addresses.clone(),
             volumes: assignment.volumes.clone(),
-            gate: assignment.gate.clone(),
+            gate: assignment.rollout_gate.clone(),
             spec,
         });
     }
@@ -118,7 +120,7 @@ pub fn load(path: &Path) -> Result<AssignmentTable, AssignmentStoreError> {
     if format!("{:08x}", crc32fast::hash(body)).as_bytes() != checksum {
         return Err(damaged("its checksum does not match"));
     }
-    let found = atomic_file::version(body).map_err(|error| damaged(&error.to_string()))?;
+    let found = atomic_file::parse_version(body).map_err(|error| damaged(&error.to_string()))?;
     if found != VERSION {
         return Err(AssignmentStoreError::UnknownVersion { path: path.into(), found });
     }
@@ -137,11 +139,11 @@ pub fn load(path: &Path) -> Result<AssignmentTable, AssignmentStoreError> {
             desired: task.desired,
             withdrawn_version: task.withdrawn,
             target_ports: task.target_ports,
-            generic: task.generic,
+            generic_resources: task.generic,
             stop_after_ms: task.stop_after_ms,
             addresses: task.addresses,
             volumes: task.volumes,
-            gate: task.gate,
+            rollout_gate: task.gate,
             spec: spec.clone(),
         };
         tasks.insert(task.task, Arc::new(assignment));

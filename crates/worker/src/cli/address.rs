@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_daemon::{Backoff, run_blocking, systemd};
-use cluster_setup::address::route_source;
+use cluster_setup::address::source_ip_towards;
 use tokio::sync::watch;
 
 use crate::contact::SessionState;
@@ -25,13 +25,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) async fn wait_for_route(managers: &[String]) -> IpAddr {
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
-        if let Some(address) = route_source(managers) {
+        if let Some(address) = source_ip_towards(managers) {
             return address;
         }
         if backoff.attempts().is_power_of_two() {
             let message = "waiting for a network: no route to any manager, so this node's address is unknown; --advertise \
                          sets the address at which other workers reach it";
-            systemd::status(message);
+            systemd::notify_status(message);
             tracing::warn!("{message}");
         }
         tokio::time::sleep(backoff.next_delay()).await;
@@ -39,7 +39,7 @@ pub(super) async fn wait_for_route(managers: &[String]) -> IpAddr {
 }
 
 /// Checks the address periodically and whenever a session starts or ends. A new address is applied to this node's
-/// network immediately, and sent to the managers with the next hello.
+/// network immediately, and sent to the managers in the hello, the first message of the next session.
 pub(super) async fn watch_changes(
     node: Arc<Node>,
     mut session: watch::Receiver<SessionState>,
@@ -58,12 +58,13 @@ pub(super) async fn watch_changes(
         }
         let data = node.data.clone();
         // Managers send IP addresses, not host names, so no DNS lookup can delay this.
-        let detect = move || route_source(&MemberRecord::load(&data).ok()??.managers);
+        let detect = move || source_ip_towards(&MemberRecord::load(&data).ok()??.managers);
         let Some(detected) = run_blocking(detect).await.ok().flatten() else { continue };
         if should_switch(current, detected) {
             tracing::warn!(from = %current, to = %detected, "the host's address has changed");
             current = detected;
-            // Announce the address first: the change ended the session, and the next hello is about to be sent.
+            // Publish the address before reconfiguring the network: the address change has broken the session, and the
+            // next session is about to send the address to a manager.
             node.advertised.address.send_replace(detected.to_string());
             node.drivers.network.set_node_address(detected).await;
         }

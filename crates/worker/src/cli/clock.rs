@@ -13,17 +13,18 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of polls between two updates of the key's last-use time, which the next start compares with the clock.
 const POLLS_PER_USE_RECORD: u32 = 12;
 
-/// Rotates the key after each backward step, as soon as managers can distribute the new one. Returns only if this node
-/// has no encryption.
+/// Rotates the WireGuard key after each backward step of the clock, as soon as managers can distribute the new key.
+/// Returns only if this node has no encryption.
 pub(super) async fn rekey_on_step_back(node: &Node, session: watch::Receiver<SessionState>) {
-    let mut before = SystemTime::now();
+    let mut previous_poll = SystemTime::now();
     let mut polls = 0;
     while node.drivers.network.encryption().is_some() {
         tokio::time::sleep(POLL_INTERVAL).await;
         let (now, data) = (SystemTime::now(), node.data.clone());
-        if wireguard_key::is_clock_set_back(before, now) {
+        if wireguard_key::is_clock_set_back(previous_poll, now) {
             if !session.borrow().connected {
-                // WireGuard sessions with the old key still work, and no peer could learn the new key.
+                // Keep the old key until a manager is reachable: established WireGuard sessions still work with it, and
+                // no peer could learn a new key now.
                 continue;
             }
             tracing::warn!(
@@ -45,7 +46,7 @@ pub(super) async fn rekey_on_step_back(node: &Node, session: watch::Receiver<Ses
         {
             tracing::debug!(%error, "failed to record the key's last use");
         }
-        before = now;
+        previous_poll = now;
         polls += 1;
     }
 }

@@ -61,13 +61,14 @@ pub(super) struct DataDirArgs {
 }
 
 impl DataDirArgs {
-    fn resolve(&self) -> anyhow::Result<DataDir> {
+    fn to_data_dir(&self) -> anyhow::Result<DataDir> {
         Ok(DataDir::new(std::path::absolute(&self.data_dir)?))
     }
 
-    /// Like [`Self::resolve`], but fails if the directory has no image store, so that none is created at a wrong path.
-    fn resolve_existing(&self) -> anyhow::Result<DataDir> {
-        let data = self.resolve()?;
+    /// Like [`Self::to_data_dir`], but fails if the directory has no image store, so that none is created at a wrong
+    /// path.
+    fn to_existing_data_dir(&self) -> anyhow::Result<DataDir> {
+        let data = self.to_data_dir()?;
         if !data.images().is_dir() {
             let path = data.root().display();
             anyhow::bail!(
@@ -82,7 +83,7 @@ impl DataDirArgs {
 pub(super) fn run(command: ImageCommand) -> anyhow::Result<()> {
     telemetry::init(LogFormat::Text, "warn")?;
     let (data, request) = match command {
-        ImageCommand::Load { dir: folder, archive } => {
+        ImageCommand::Load { dir, archive } => {
             let archive = if archive.as_os_str() == "-" {
                 stdin_path()?
             } else {
@@ -91,19 +92,17 @@ pub(super) fn run(command: ImageCommand) -> anyhow::Result<()> {
                     .map_err(|error| anyhow::anyhow!("opening {}: {error}", archive.display()))?
             };
             // Images may be loaded on a host before it joins.
-            (folder.resolve()?, socket::ImageRequest::Load(archive))
+            (dir.to_data_dir()?, socket::ImageRequest::Load(archive))
         }
-        ImageCommand::Ls { dir: folder } => {
-            (folder.resolve_existing()?, socket::ImageRequest::List)
+        ImageCommand::Ls { dir } => (dir.to_existing_data_dir()?, socket::ImageRequest::List),
+        ImageCommand::Tag { dir, image, name } => {
+            (dir.to_existing_data_dir()?, socket::ImageRequest::Tag(image, name))
         }
-        ImageCommand::Tag { dir: folder, image, name } => {
-            (folder.resolve_existing()?, socket::ImageRequest::Tag(image, name))
+        ImageCommand::Rm { dir, images, force } => {
+            (dir.to_existing_data_dir()?, socket::ImageRequest::Remove { images, force })
         }
-        ImageCommand::Rm { dir: folder, images, force } => {
-            (folder.resolve_existing()?, socket::ImageRequest::Remove { images, force })
-        }
-        ImageCommand::Prune { dir: folder, all } => {
-            (folder.resolve_existing()?, socket::ImageRequest::Prune { all })
+        ImageCommand::Prune { dir, all } => {
+            (dir.to_existing_data_dir()?, socket::ImageRequest::Prune { all })
         }
     };
     let lines = match DataDirLock::acquire(data.root()) {
@@ -169,7 +168,7 @@ mod tests {
     fn wrong_data_dir_is_rejected_and_not_created() {
         let parent = tempfile::tempdir().unwrap();
         let dir = DataDirArgs { data_dir: parent.path().join("wrong") };
-        let error = dir.resolve_existing().unwrap_err().to_string();
+        let error = dir.to_existing_data_dir().unwrap_err().to_string();
         assert!(error.contains("wrong") && error.contains("--data-dir"), "{error}");
         assert!(!parent.path().join("wrong").exists());
     }

@@ -35,7 +35,7 @@ pub(super) struct NetworkSetup {
 
 #[derive(Clone)]
 struct RouterHandles {
-    routed: RoutedNetwork,
+    driver: RoutedNetwork,
     router: Router,
 }
 
@@ -53,7 +53,7 @@ pub(super) async fn prepare(
         match ensure_router(args, data).await {
             Ok(router) => (Some(router), None),
             // Running tasks would be unreachable without the router, so fail; the next start may succeed.
-            Err(error) if has_tasks(&args.run_dir) => {
+            Err(error) if has_routed_tasks(&args.run_dir) => {
                 return Err(error.context("taking over the router of running tasks"));
             }
             // The host is busy, for example after a boot. The service manager restarts the worker.
@@ -89,8 +89,12 @@ pub(super) async fn prepare(
     let mut routing = None;
     if let Some((router, encryption)) = router {
         let mtu = router.mtu(advertise).await.context("detecting the MTU")?;
-        let local_node =
-            LocalNodeConfig { node: node_id.to_owned(), underlay: advertise, mtu, encryption };
+        let local_node = LocalNodeConfig {
+            node: node_id.to_owned(),
+            underlay_address: advertise,
+            mtu,
+            encryption,
+        };
         let (bridged, names) = (BridgeNetwork(bridge.clone()), Arc::new(traffic.clone()));
         let routed = RoutedNetwork::new(
             local_node,
@@ -99,13 +103,14 @@ pub(super) async fn prepare(
             names,
             task_netns_dir(&args.run_dir),
         );
-        routing = Some(RouterHandles { routed, router });
+        routing = Some(RouterHandles { driver: routed, router });
     }
     Ok(NetworkSetup { bridge, routing, router_error, traffic })
 }
 
-/// Returns whether `error` is the first timeout since the boot, which emptied `run_dir`. After a second timeout the
-/// worker runs without a router, because it might otherwise never start.
+/// Returns whether `error` is the first timeout of the router setup since the host booted, and records it with a marker
+/// file in `run_dir`, which a reboot empties. After a second timeout the worker runs without a router, because it might
+/// otherwise never start.
 fn is_first_timeout(error: &anyhow::Error, run_dir: &Path) -> bool {
     let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
     causes.any(|cause| cause.kind() == std::io::ErrorKind::TimedOut)
@@ -122,7 +127,7 @@ fn task_netns_dir(run_dir: &Path) -> PathBuf {
     run_dir.join("tasks")
 }
 
-fn has_tasks(run_dir: &Path) -> bool {
+fn has_routed_tasks(run_dir: &Path) -> bool {
     std::fs::read_dir(task_netns_dir(run_dir)).is_ok_and(|mut entries| entries.next().is_some())
 }
 
@@ -150,8 +155,8 @@ async fn ensure_router(
         .context("probing for router support")??;
     let encryption = detect_encryption(data).await?;
     let reported = encryption.as_ref().map(|encryption| NodeEncryption {
-        public_key: encryption.key.public().to_string(),
-        by_kernel: encryption.encrypter == WireguardBackend::Kernel,
+        public_key: encryption.key.public_key().to_string(),
+        by_kernel: encryption.backend == WireguardBackend::Kernel,
     });
     let config = RouterConfig {
         netns: router_netns_path(&args.run_dir)?,
@@ -166,7 +171,7 @@ async fn ensure_router(
 
 /// Returns the WireGuard implementation and key for encrypted networks, or `None` if this host has no implementation.
 async fn detect_encryption(data: &DataDir) -> anyhow::Result<Option<router::EncryptionConfig>> {
-    let encrypter = cluster_daemon::run_blocking(router::detect_encrypter)
+    let encrypter = cluster_daemon::run_blocking(router::detect_wireguard_backend)
         .await?
         .context("probing for encryption support")?;
     let Some(encrypter) = encrypter else {
@@ -178,13 +183,13 @@ async fn detect_encryption(data: &DataDir) -> anyhow::Result<Option<router::Encr
     let data = data.clone();
     let key =
         cluster_daemon::run_blocking(move || wireguard_key::load_or_generate(&data)).await??;
-    Ok(Some(router::EncryptionConfig { encrypter, key }))
+    Ok(Some(router::EncryptionConfig { backend: encrypter, key }))
 }
 
 impl NetworkSetup {
     pub fn driver(&self) -> Arc<dyn NetworkDriver> {
         match &self.routing {
-            Some(routing) => Arc::new(routing.routed.clone()),
+            Some(routing) => Arc::new(routing.driver.clone()),
             None => Arc::new(BridgeNetwork(self.bridge.clone())),
         }
     }

@@ -59,7 +59,7 @@ fn is_valid_name(text: &str) -> bool {
 }
 
 /// Collects all `--generic-resource` values into a map, and rejects duplicate kinds.
-pub(crate) fn collect_generic(
+pub(crate) fn collect_generic_resources(
     values: &[(String, GenericCapacity)],
 ) -> Result<BTreeMap<String, GenericCapacity>, String> {
     let mut all = BTreeMap::new();
@@ -72,10 +72,12 @@ pub(crate) fn collect_generic(
         }
     }
     // Each kind becomes an environment variable in tasks, so two kinds must not map to the same variable name.
-    let variable = |kind: &String| kind.to_ascii_uppercase().replace('-', "_");
+    let env_var_name = |kind: &String| kind.to_ascii_uppercase().replace('-', "_");
     let kinds: Vec<&String> = all.keys().collect();
     for (index, kind) in kinds.iter().enumerate() {
-        if let Some(other) = kinds[..index].iter().find(|other| variable(other) == variable(kind)) {
+        if let Some(other) =
+            kinds[..index].iter().find(|other| env_var_name(other) == env_var_name(kind))
+        {
             return Err(format!(
                 "field `--generic-resource`: `{other}` and `{kind}` would be the same environment \
                  variable in tasks; rename one"
@@ -178,11 +180,17 @@ mod tests {
             assert!(error.contains(expected), "{invalid}: {error}");
         }
         let parse = |text: &str| parse_generic(text).unwrap();
-        assert_eq!(collect_generic(&[parse("a=1"), parse("b=x")]).unwrap().len(), 2);
+        assert_eq!(collect_generic_resources(&[parse("a=1"), parse("b=x")]).unwrap().len(), 2);
         assert!(
-            collect_generic(&[parse("a=1"), parse("a=2")]).unwrap_err().contains("given twice")
+            collect_generic_resources(&[parse("a=1"), parse("a=2")])
+                .unwrap_err()
+                .contains("given twice")
         );
-        assert!(collect_generic(&[parse("a-b=1"), parse("A_b=2")]).unwrap_err().contains("rename"));
+        assert!(
+            collect_generic_resources(&[parse("a-b=1"), parse("A_b=2")])
+                .unwrap_err()
+                .contains("rename")
+        );
     }
 
     #[test]

@@ -26,6 +26,7 @@ use cluster_volume::replication::protocol::btrfs::BtrfsTransport;
 use cluster_volume::transfer::sender::RsyncSender;
 use tokio::sync::watch;
 
+use super::resources::collect_generic_resources;
 use super::shutdown::extend_stop_timeout;
 use super::stop_request::{StopRequest, StopSignals};
 use super::{RunArgs, address, network, resources};
@@ -80,7 +81,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     let _lock = DataDirLock::acquire(data.root())?;
     tracing::info!(version = %build_info(), data_dir = %data.root().display(), "worker starting");
     let scope = Scope::root("worker");
-    systemd::status("starting");
+    systemd::notify_status("starting");
     let (mut starting, mut is_stopping) =
         (Box::pin(start_worker(&args, data.clone(), &scope)), false);
     let (worker, replication, is_first_start) = tokio::select! {
@@ -88,7 +89,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
         request = signals.recv() => {
             if !request.needs_final_sync(&data).await {
                 tracing::info!("stopping before start-up completed");
-                systemd::stopping("stopping");
+                systemd::notify_stopping("stopping");
                 return Ok(());
             }
             // The worker must finish starting before it can send the last changes to second copies.
@@ -99,14 +100,15 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     drop(starting);
     scope.spawn("status", OnError::Log, report_status(worker.session.clone(), is_first_start));
     scope.spawn("watchdog", OnError::Log, watchdog(worker.watchdog.clone()));
-    let stop_signal = async { if is_stopping { StopRequest::Node } else { signals.recv().await } };
+    let stop_signal =
+        async { if is_stopping { StopRequest::WholeNode } else { signals.recv().await } };
     let outcome = tokio::select! {
         request = stop_signal => {
             if request.needs_final_sync(&data).await {
                 prepare_planned_stop(&replication, &mut signals, &scope).await;
             }
             tracing::info!("worker stopping; containers keep running");
-            systemd::stopping("stopping; containers keep running");
+            systemd::notify_stopping("stopping; containers keep running");
             Ok(())
         }
         failure = scope.failed() => {
@@ -129,13 +131,13 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     outcome
 }
 
-/// Stops the tasks of leased volumes and sends their last changes. A second signal ends the wait.
+/// Stops the tasks that use leased volumes, and replicates the volumes' last changes. A second signal ends the wait.
 async fn prepare_planned_stop(
     replication: &ReplicationService,
     signals: &mut StopSignals,
     scope: &Scope,
 ) {
-    systemd::stopping("sending the last changes to second copies");
+    systemd::notify_stopping("sending the last changes to second copies");
     let abort = async {
         tokio::select! {
             _ = signals.recv() => {}
@@ -168,10 +170,10 @@ async fn report_status(mut session: watch::Receiver<SessionState>, is_first_star
             "no manager responds, retrying; containers keep running"
         };
         if !is_ready && (in_session || !is_first_start) {
-            systemd::ready(status);
+            systemd::notify_ready(status);
             is_ready = true;
         } else if reported != Some(in_session) {
-            systemd::status(status);
+            systemd::notify_status(status);
         }
         reported = Some(in_session);
         if session.changed().await.is_err() {
@@ -198,11 +200,11 @@ async fn start_worker(
     // Validate the resource flags before joining a cluster.
     let reserve = args.system_reserve.unwrap_or_default();
     let capacity = resources::allocatable(description::capacity(), reserve).map_err(Error::msg)?;
-    let generic = resources::collect_generic(&args.generic_resource).map_err(Error::msg)?;
-    systemd::status("joining the cluster, unless already a member");
+    let generic = collect_generic_resources(&args.generic_resource).map_err(Error::msg)?;
+    systemd::notify_status("joining the cluster, unless already a member");
     let (identity, member) = load_or_join(args, &data).await?;
-    systemd::status("taking over containers");
-    let first_start = member.boot == 1;
+    systemd::notify_status("taking over containers");
+    let first_start = member.start_count == 1;
     let managers = [member.managers.as_slice(), &args.join].concat();
     let advertise = match args.advertise {
         Some(address) => address,
@@ -219,14 +221,14 @@ async fn start_worker(
         user: cluster_daemon::run_blocking(ingress::IngressUser::find).await??,
     };
     // The traffic process creates a socket in this directory.
-    fs::create_dir_all(data.ingress()).context("creating the ingress directory")?;
+    fs::create_dir_all(data.ingress_dir()).context("creating the ingress directory")?;
     let network = network::prepare(args, advertise, &data, &node_id, ingress.user).await?;
     let privileged = args.allow_privileged.then(description::privileged_label);
     let labels: BTreeMap<_, _> = privileged.into_iter().chain(args.labels()).collect();
     let mut description = description::describe_node(
         advertise,
         args.mesh_port,
-        member.boot,
+        member.start_count,
         // Labels that the user set override detected device labels.
         description::device_labels(&default_cdi_dirs()).into_iter().chain(labels.clone()).collect(),
         "embedded",
@@ -239,7 +241,7 @@ async fn start_worker(
         runtime: Arc::new(open_runtime(args, &data)?),
         images: Arc::new(StoredImages {
             store,
-            registries: registry_options(args),
+            registry_options: registry_options(args),
             logins: RegistryLogins::default(),
         }),
         network: network.driver(),
@@ -249,35 +251,37 @@ async fn start_worker(
     let allowed_binds = args.allow_bind.iter().map(|dir| {
         dir.canonicalize().with_context(|| format!("field `--allow-bind`: {}", dir.display()))
     });
-    let setup = WorkerConfig {
+    let config = WorkerConfig {
         allowed_binds: allowed_binds.collect::<Result<_, _>>()?,
         legacy_defaults: args.legacy_defaults,
         backup_bandwidth_kib: args.backup_bandwidth,
-        join: args.join.clone(),
+        join_addresses: args.join.clone(),
         data,
         tls,
         member,
         description,
         drivers,
         ingress: Some(ingress),
-        node_metrics: !args.no_node_metrics,
+        export_host_metrics: !args.no_node_metrics,
     };
-    let (name, sender) = (setup.member.name.clone(), Arc::new(RsyncSender::new(&setup.tls)));
-    let (dialer, tls) = (Arc::new(MeshDialer::new(&setup.tls)), setup.tls.clone());
-    let worker = worker::start(setup, scope).await?;
+    let (name, sender) = (config.member.name.clone(), Arc::new(RsyncSender::new(&config.tls)));
+    let (dialer, tls) = (Arc::new(MeshDialer::new(&config.tls)), config.tls.clone());
+    let worker = worker::start(config, scope).await?;
     let WorkerHandle { node, volumes, session, revision_images, .. } = &worker;
     scope.spawn("last lines", OnError::Log, worker.logs.clone().run(node.clone(), dialer.clone()));
-    let copies = ReplicationService::new(volumes.clone(), Arc::new(BtrfsTransport), dialer);
-    let sender = Arc::new(copies.part_sender(sender));
-    // Data and traffic depend on the loops with `OnError::Shutdown`. If one panics, the worker exits to be restarted.
-    scope.spawn("copies", OnError::Shutdown, copies.clone().run());
+    let replication = ReplicationService::new(volumes.clone(), Arc::new(BtrfsTransport), dialer);
+    let sender = Arc::new(replication.part_sender(sender));
+    // Volume data and network traffic depend on the loops that are spawned with `OnError::Shutdown`. If such a loop
+    // panics, the worker exits, so that the service manager restarts it.
+    scope.spawn("copies", OnError::Shutdown, replication.clone().run());
     scope.spawn("volumes", OnError::Shutdown, cluster_volume::work::run(volumes.clone(), sender));
     scope.spawn("backups", OnError::Shutdown, cluster_volume::backup::run(volumes.clone()));
     scope.spawn_cooperative("forwarding", OnError::Log, |stop| {
-        worker.forwarding.clone().run(args.listen_address(advertise), stop)
+        worker.log_forwarder.clone().run(args.listen_address(advertise), stop)
     });
-    let receiving = volumes::serve_peers(volumes.clone(), copies.clone(), worker.logs.clone());
-    scope.spawn("data", OnError::Shutdown, receiving);
+    let peer_server =
+        volumes::serve_peers(volumes.clone(), replication.clone(), worker.logs.clone());
+    scope.spawn("data", OnError::Shutdown, peer_server);
     let image_gc = run_image_gc(node.clone(), revision_images.clone(), args.image_disk_limit);
     scope.spawn("images", OnError::Log, image_gc);
     scope.spawn("measure", OnError::Log, worker.stats.clone().run());
@@ -295,7 +299,7 @@ async fn start_worker(
         description::watch_devices(node.advertised.labels.clone(), default_cdi_dirs(), labels);
     scope.spawn("devices", OnError::Log, devices);
     tracing::info!(node_id, name, address = %advertise, "ready");
-    Ok((worker, copies, first_start))
+    Ok((worker, replication, first_start))
 }
 
 fn serve_metrics(
@@ -313,7 +317,7 @@ fn serve_metrics(
         any if any.is_unspecified() && advertise.is_ipv6() => Ipv6Addr::UNSPECIFIED.into(),
         ip => ip,
     };
-    let (address, path) = ((ip, args.metrics_port).into(), worker.node.data.scraping());
+    let (address, path) = ((ip, args.metrics_port).into(), worker.node.data.metrics_tokens_file());
     let serving = worker.metrics_endpoint.clone().run(address, path, tls, worker.stats.clone());
     scope.spawn("scraping", OnError::Log, serving);
 }
@@ -338,7 +342,7 @@ async fn load_or_join(args: &RunArgs, data: &DataDir) -> anyhow::Result<(Identit
             let (identity, managers) =
                 join::join(&args.join, &token, &name, &key, timeout, &NetTransport::default())
                     .await?;
-            let mut joined = MemberRecord { name, boot: 0, managers: Vec::new() };
+            let mut joined = MemberRecord { name, start_count: 0, managers: Vec::new() };
             joined.update_managers(managers);
             // Store the name first, so that a crash cannot leave an identity without a node name.
             joined.store(data)?;
@@ -356,7 +360,7 @@ async fn load_or_join(args: &RunArgs, data: &DataDir) -> anyhow::Result<(Identit
     };
     let mut member = match member {
         Some(member) => member,
-        None => MemberRecord { name: node_name(args)?, boot: 0, managers: Vec::new() },
+        None => MemberRecord { name: node_name(args)?, start_count: 0, managers: Vec::new() },
     };
     if args.name.as_ref().is_some_and(|name| *name != member.name) {
         tracing::warn!(
@@ -364,7 +368,7 @@ async fn load_or_join(args: &RunArgs, data: &DataDir) -> anyhow::Result<(Identit
             "--name is ignored: a node keeps the name it joined with"
         );
     }
-    member.boot += 1;
+    member.start_count += 1;
     member.store(data)?;
     Ok((identity, member))
 }
@@ -389,9 +393,9 @@ async fn open_images(data: &DataDir) -> anyhow::Result<ImageStore> {
 
 fn registry_options(args: &RunArgs) -> RegistryOptions {
     RegistryOptions {
-        insecure: args.insecure_registry.clone(),
+        insecure_registries: args.insecure_registry.clone(),
         mirrors: args.registry_mirror.clone(),
-        helpers: args.registry_helper.clone(),
+        credential_helpers: args.registry_helper.clone(),
         cert_dirs: vec![args.registry_certs.clone(), "/etc/docker/certs.d".into()],
         ..RegistryOptions::default()
     }

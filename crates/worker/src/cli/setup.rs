@@ -78,12 +78,12 @@ pub(super) fn run(args: &JoinArgs) -> anyhow::Result<()> {
     require_root(COMMAND)?;
     let file = args.token_file.as_deref();
     let source = TokenSource { argument: args.token.as_deref(), file, role: "worker" };
-    let text = source.read()?;
-    let ca = join::parse_token(&text)?.ca_digest;
+    let token = source.read()?;
+    let ca = join::parse_token(&token)?.ca_digest;
     check_data_dir(&args.data_dir, &ca)?;
-    check_names(args)?;
+    check_name_and_labels(args)?;
     let join_settings =
-        vec![setting("JOIN", args.managers.join(",")), (TOKEN_ENV.to_owned(), text)];
+        vec![setting("JOIN", args.managers.join(",")), (TOKEN_ENV.to_owned(), token)];
     if enroll_state(&args.data_dir) != EnrollState::Member {
         args.enroll.run_preflight(run_checks(&preflight_options(args, ca)))?;
     }
@@ -94,15 +94,16 @@ pub(super) fn run(args: &JoinArgs) -> anyhow::Result<()> {
         env_file: &args.env_file,
         defaults: &args.defaults_file,
         data_dir: &args.data_dir,
-        // Leave out the data directory, which is compared separately.
-        explicit: settings
+        // These settings are compared with the existing ones. The data directory is left out, because it is compared
+        // separately.
+        explicit_settings: settings
             .iter()
             .filter(|(name, _)| !name.ends_with("_DATA_DIR"))
             .cloned()
             .collect(),
-        persistent: settings,
-        one_time: join_settings,
-        transient_names: &[],
+        persistent_settings: settings,
+        one_time_settings: join_settings,
+        other_one_time_names: &[],
         read_state: &|| enroll_state(&args.data_dir),
         ready_timeout: args.enroll.wait,
     };
@@ -154,7 +155,7 @@ fn preflight_options(args: &JoinArgs, ca: CaDigest) -> PreflightOptions {
         listen,
         port: args.mesh_port.unwrap_or(DEFAULT_MESH_PORT),
         managers: args.managers.clone(),
-        ca: Some(ca),
+        ca_digest: Some(ca),
         subnet: args.subnet.unwrap_or(defaults.subnet),
         ..defaults
     }
@@ -192,7 +193,7 @@ fn check_data_dir(data_dir: &Path, ca: &CaDigest) -> anyhow::Result<()> {
 }
 
 /// Rejects a node name or labels that the daemon would reject.
-fn check_names(args: &JoinArgs) -> anyhow::Result<()> {
+fn check_name_and_labels(args: &JoinArgs) -> anyhow::Result<()> {
     let labels = args.label.iter().cloned().collect::<std::collections::BTreeMap<_, _>>();
     let checked = validate::labels("--label", labels.iter()).and_then(|()| match &args.name {
         Some(name) => validate::name("--name", name),
@@ -232,7 +233,7 @@ mod tests {
         let expected = [setting("LABEL", "a=b,c=d"), setting("MESH_PORT", "7201")];
         assert_eq!(persistent_settings(&args), expected);
         assert_eq!(args.enroll.wait.as_secs(), 90);
-        assert!(check_names(&args).is_ok());
+        assert!(check_name_and_labels(&args).is_ok());
         let ca = CaDigest::from_der(b"");
         assert_eq!(preflight_options(&args, ca).port, 7201);
         assert!(
@@ -243,9 +244,9 @@ mod tests {
 
     #[test]
     fn invalid_name_or_label_is_rejected() {
-        let error = check_names(&parse_args("x --name a/b m:1")).unwrap_err().to_string();
+        let error = check_name_and_labels(&parse_args("x --name a/b m:1")).unwrap_err().to_string();
         assert!(error.contains("--name"), "{error}");
-        assert!(check_names(&parse_args("x --label a=b,c m:1")).is_err());
+        assert!(check_name_and_labels(&parse_args("x --label a=b,c m:1")).is_err());
     }
 
     #[test]

@@ -77,11 +77,11 @@ pub(super) fn run(args: StopContainersArgs) -> anyhow::Result<()> {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("starting the async runtime")?.block_on(async {
-        let containers = EmbeddedRuntime::open(config)?;
+        let container_runtime = EmbeddedRuntime::open(config)?;
         tokio::select! {
             biased;
             never = extend_stop_timeout() => match never {},
-            stopped = stop_all(&containers, &data) => stopped?,
+            stopped = stop_all(&container_runtime, &data) => stopped?,
         }
         ingress::stop_and_clean_up(&args.run_dir, &args.cgroup_parent).await;
         traffic::stop(&args.run_dir).await;

@@ -14,35 +14,36 @@ use tokio::time::timeout;
 
 use crate::node::data_dir::DataDir;
 
-/// This timeout is well below the length of a lease, which a restart of the worker must not outlast.
+/// Timeout for `systemctl list-jobs`. The query delays a restart of the worker, which must finish before the volume
+/// leases expire, so the timeout is well below the duration of a lease.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StopRequest {
     /// Only the worker exits. All tasks keep running, for as long as their leases last.
-    Worker,
+    WorkerOnly,
     /// The containers stop too, so second copies need the last changes of leased volumes.
-    Node,
+    WholeNode,
 }
 
 /// Receives stop signals. The handlers are installed at construction, so that a signal during start-up is not lost.
 pub(super) struct StopSignals {
     signals: SignalListener,
-    node_signal: unix::Signal,
+    sigusr1: unix::Signal,
 }
 
 impl StopSignals {
     pub fn listen() -> anyhow::Result<Self> {
         let node_signal = unix::signal(SignalKind::user_defined1());
         let node_signal = node_signal.context("listening for SIGUSR1")?;
-        Ok(Self { signals: SignalListener::listen()?, node_signal })
+        Ok(Self { signals: SignalListener::listen()?, sigusr1: node_signal })
     }
 
     /// Waits for the next signal. SIGUSR1 announces a stop of the node, for init systems other than systemd.
     pub async fn recv(&mut self) -> StopRequest {
         tokio::select! {
-            _ = self.signals.recv() => StopRequest::Worker,
-            _ = self.node_signal.recv() => StopRequest::Node,
+            _ = self.signals.recv() => StopRequest::WorkerOnly,
+            _ = self.sigusr1.recv() => StopRequest::WholeNode,
         }
     }
 }
@@ -51,11 +52,11 @@ impl StopRequest {
     /// Returns whether the tasks of leased volumes must stop and replicate their last changes. systemd sends the same
     /// signal for a restart and for a reboot, so its job queue is used to distinguish them.
     pub async fn needs_final_sync(self, data: &DataDir) -> bool {
-        let leases = std::fs::read_dir(data.volumes().leases());
+        let leases = std::fs::read_dir(data.volumes().leases_dir());
         if !leases.is_ok_and(|mut files| files.next().is_some()) {
             return false;
         }
-        if self == Self::Node {
+        if self == Self::WholeNode {
             return true;
         }
         if std::env::var_os("NOTIFY_SOCKET").is_none() {

@@ -63,7 +63,7 @@ impl Frame {
     }
 
     /// Returns the message's number, or `None` if the frame is not a valid message of any release.
-    pub fn number(&self) -> Option<u64> {
+    pub fn request_id(&self) -> Option<u64> {
         self.decode().map(|(number, IgnoredAny)| number)
     }
 }
@@ -91,7 +91,7 @@ type PendingReplies = Mutex<HashMap<u64, oneshot::Sender<Frame>>>;
 pub(super) struct CompanionLink<K> {
     outgoing: mpsc::Sender<Vec<u8>>,
     pending: Arc<PendingReplies>,
-    next_number: AtomicU64,
+    next_request_id: AtomicU64,
     closed: CancellationToken,
     /// The companion's PID, or `None` if it is in another PID namespace.
     pid: Option<Pid>,
@@ -110,7 +110,7 @@ impl<K: CompanionKind> CompanionLink<K> {
         tokio::spawn(async move {
             let read = async {
                 while let Ok(frame) = Frame::read_up_to(&mut reader, max).await
-                    && let Some(number) = frame.number()
+                    && let Some(number) = frame.request_id()
                 {
                     if let Some(caller) = lock(&callers).remove(&number) {
                         // The caller may have been cancelled.
@@ -137,7 +137,7 @@ impl<K: CompanionKind> CompanionLink<K> {
         Ok(Arc::new(CompanionLink {
             outgoing,
             pending,
-            next_number: AtomicU64::new(1),
+            next_request_id: AtomicU64::new(1),
             closed,
             pid,
             kind: PhantomData,
@@ -157,8 +157,8 @@ impl<K: CompanionKind> CompanionLink<K> {
         self.call(&request).await?.decode().map(|(_, reply)| reply)
     }
 
-    /// Sends the requests that bring the process to the `desired` state. If the process dies meanwhile, the closed link
-    /// reveals that.
+    /// Sends the requests that bring the process to the `desired` state. Errors are ignored: if the process dies
+    /// meanwhile, the link closes, and the caller detects that instead.
     pub async fn replay(&self, desired: K::DesiredState) {
         for request in K::replay(desired) {
             self.call(&request).await;
@@ -166,7 +166,7 @@ impl<K: CompanionKind> CompanionLink<K> {
     }
 
     async fn call(&self, request: &impl Serialize) -> Option<Frame> {
-        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        let number = self.next_request_id.fetch_add(1, Ordering::Relaxed);
         let message = encode(number, request).ok()?;
         let (caller, reply) = oneshot::channel();
         lock(&self.pending).insert(number, caller);
@@ -244,11 +244,13 @@ mod tests {
         ));
         for malformed in [&bytes[..bytes.len() - 1], &[0xff; 9], b"\0\0\0\x02{}"] {
             let frame = Frame::read(&mut &malformed[..]).await;
-            assert_eq!(frame.ok().and_then(|frame| frame.number()), None);
+            assert_eq!(frame.ok().and_then(|frame| frame.request_id()), None);
         }
         // A later release may send unknown messages.
         let newer = encode(8, &"dance").unwrap();
         let received = Frame::read(&mut newer.as_slice()).await.unwrap();
-        assert!(received.number() == Some(8) && received.decode::<ControlRequest<()>>().is_none());
+        assert!(
+            received.request_id() == Some(8) && received.decode::<ControlRequest<()>>().is_none()
+        );
     }
 }

@@ -37,8 +37,8 @@ pub trait CompanionService<K: CompanionKind>: Sized + Send + Sync + 'static {
         inherited: Option<Vec<TcpListener>>,
     ) -> anyhow::Result<Self>;
 
-    /// Handles a request, which is already recorded in `desired`. If the request fails, this method must remove it from
-    /// there.
+    /// Handles a request, whose effect is already recorded in `desired`. If the request fails, this method must undo
+    /// that effect in `desired`.
     async fn handle(&self, request: K::Request, desired: &Mutex<K::DesiredState>) -> K::Reply;
 
     /// Sets whether another process may listen on the same ports.
@@ -56,10 +56,10 @@ pub async fn run<K: CompanionKind, S: CompanionService<K>>(
     socket: &Path,
     context: S::Context,
 ) -> anyhow::Result<()> {
-    run_on::<K, S>(ControlSocket::bind(socket)?, context).await
+    run_with_socket::<K, S>(ControlSocket::bind(socket)?, context).await
 }
 
-/// The bound control socket, and all other data from the host's file system that [`run_on`] needs.
+/// The bound control socket, and all other data from the host's file system that [`run_with_socket`] needs.
 pub struct ControlSocket {
     listener: net::UnixListener,
     run_dir: PathBuf,
@@ -78,13 +78,13 @@ impl ControlSocket {
 }
 
 /// Like [`run`], for a process that has dropped its privileges after binding its socket.
-pub async fn run_on<K: CompanionKind, S: CompanionService<K>>(
+pub async fn run_with_socket<K: CompanionKind, S: CompanionService<K>>(
     socket: ControlSocket,
     context: S::Context,
 ) -> anyhow::Result<()> {
     let listener = UnixListener::from_std(socket.listener)?;
     let server = Arc::new(CompanionServer::<K, S> {
-        sockets: SocketPaths::new::<K>(&socket.run_dir),
+        socket_paths: SocketPaths::new::<K>(&socket.run_dir),
         executable: socket.executable,
         context,
         service: OnceCell::new(),
@@ -103,7 +103,7 @@ pub async fn run_on<K: CompanionKind, S: CompanionService<K>>(
 }
 
 struct CompanionServer<K: CompanionKind, S: CompanionService<K>> {
-    sockets: SocketPaths,
+    socket_paths: SocketPaths,
     executable: ExecutableId,
     context: S::Context,
     service: OnceCell<(K::Settings, S)>,
@@ -126,7 +126,7 @@ impl<K: CompanionKind> IncomingRequest<K> {
         }
         match frame.decode() {
             Some((number, request)) => Some((number, Self::Request(request))),
-            None => Some((frame.number()?, Self::Unknown)),
+            None => Some((frame.request_id()?, Self::Unknown)),
         }
     }
 }
@@ -228,7 +228,7 @@ impl<K: CompanionKind, S: CompanionService<K>> CompanionServer<K, S> {
     ) -> anyhow::Result<ControlReplyOf<K>> {
         let start_service = move || async move {
             let inherited =
-                if share_ports { Some(inherit_listeners(&self.sockets).await) } else { None };
+                if share_ports { Some(inherit_listeners(&self.socket_paths).await) } else { None };
             let service = S::start(&self.context, &settings, inherited).await?;
             anyhow::Ok((settings, service))
         };
@@ -243,7 +243,8 @@ async fn inherit_listeners(sockets: &SocketPaths) -> Vec<TcpListener> {
     let fetch = move || {
         let results =
             paths.iter().map(|socket| socket_handover::fetch_listeners(socket, usize::MAX));
-        // Ignore errors: if a predecessor has exited or cannot hand over its sockets, only its ports are shared.
+        // Ignore errors. If a predecessor has exited or cannot hand over its sockets, this process opens its own
+        // sockets on the same ports.
         results.flat_map(|result| result.unwrap_or_default()).collect()
     };
     tokio::task::spawn_blocking(fetch).await.unwrap_or_default()

@@ -50,6 +50,7 @@ pub(super) fn fetch_listeners(socket: &Path, limit: usize) -> io::Result<Vec<Tcp
     stream.set_read_timeout(Some(READ_TIMEOUT))?;
     let (mut listeners, mut after) = (Vec::new(), None::<SocketAddr>);
     while listeners.len() < limit {
+        // `Lend` requests the next page of listening sockets, starting after the given address.
         stream.write_all(&encode(1, &ControlRequest::<()>::Lend { after })?)?;
         let sockets = receive_sockets(&mut stream)?;
         let Some(last) = sockets.last() else { break };

@@ -80,6 +80,7 @@ pub(super) async fn connect_or_spawn<K: CompanionKind>(
     let socket = sockets.current();
     let mut predecessors = sockets.connect_replaced::<K>().await;
     if let Ok(link) = CompanionLink::<K>::connect(&socket).await {
+        // `Begin` initializes a process. One that is already initialized replies with its settings and executable.
         match link.control(ControlRequest::Begin { settings, shares: false }).await {
             Some(ControlReply::Begun { settings: running, program })
                 if link.executable_id(program) == Some(ExecutableId::current()?)
@@ -87,7 +88,8 @@ pub(super) async fn connect_or_spawn<K: CompanionKind>(
             {
                 return Ok((link, predecessors));
             }
-            // The process was started when this host was a different node.
+            // The process was started before this host rejoined under another node ID, so it is stopped without a
+            // handover.
             Some(ControlReply::Begun { settings: running, .. })
                 if K::node_id(&running) != K::node_id(settings) =>
             {

@@ -129,7 +129,7 @@ async fn accept_all_requests(mut stream: UnixStream) {
             }
             _ => ControlReply::Done,
         };
-        stream.write_all(&encode(frame.number().unwrap(), &reply).unwrap()).await.unwrap();
+        stream.write_all(&encode(frame.request_id().unwrap(), &reply).unwrap()).await.unwrap();
     }
 }
 

@@ -4,8 +4,8 @@
 //! the session nor other tasks.
 //!
 //! *On failure*: if no manager is reachable, a request waits for a limited time and then gets a 503. When the session
-//! moves to another manager, open connections are closed: the previous manager may be partitioned, and would never
-//! learn that a grant was revoked.
+//! moves to another manager, open connections are closed: the previous manager may be partitioned, and would keep
+//! serving them even after the task's access to the Docker API was revoked.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -25,7 +25,8 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 const CHUNK_BYTES: usize = 16 << 10;
-/// Maximum unread bytes of one response. The connection window covers all streams, so that no stream blocks another.
+/// HTTP/2 flow-control window: the maximum unread bytes of one response. `CONNECTION_WINDOW` is large enough for all
+/// streams together, so that a stalled stream cannot block another.
 const STREAM_WINDOW: u32 = 64 << 10;
 const CONNECTION_WINDOW: u32 = STREAM_WINDOW * (super::CONNECTIONS_MAX as u32 + 1);
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);

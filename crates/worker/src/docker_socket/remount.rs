@@ -20,6 +20,8 @@ use nix::mount::{MntFlags, MsFlags, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::fchdir;
 
+/// Unmounts the socket at `target` in the container of process `pid`, and mounts the socket `new` in its place. Fails
+/// unless the mounted socket is one of the `stale` sockets.
 pub fn replace(pid: u32, target: &Path, stale: &[PathBuf], new: &Path) -> io::Result<()> {
     let inode = |file: fs::Metadata| (file.dev(), file.ino());
     let stale: Vec<_> = stale.iter().flat_map(fs::metadata).map(inode).collect();

@@ -59,7 +59,8 @@ pub(super) async fn run(
         Ok(toolbox) => toolbox,
         Err(ended) => return Ok(ended),
     };
-    // The toolbox container already has the requested command, environment, user and working directory.
+    // The toolbox container already has the requested command, environment, user and working directory, so the exec
+    // runs the container's own command without overrides.
     let start = ExecStart {
         own_command: true,
         env: Vec::new(),
@@ -176,9 +177,9 @@ fn exec_spec(start: ExecStart) -> ExecSpec {
         env: start.env.iter().map(|entry| parse_env_entry(entry)).collect(),
         workdir: Some(start.workdir).filter(|dir| !dir.is_empty()).map(Into::into),
         user: Some(start.user).filter(|user| !user.is_empty()),
-        stdin: start.input,
-        copy: start.copy.and_then(copy_from_pb),
-        terminal: start.terminal.map(terminal_size_from_pb),
+        attach_stdin: start.input,
+        copy_files: start.copy.and_then(copy_from_pb),
+        terminal_size: start.terminal.map(terminal_size_from_pb),
         kill_descendants: true,
         reap_descendants: true,
         args: if start.own_command { Vec::new() } else { start.args },

@@ -26,14 +26,17 @@ pub(super) async fn run(
     };
     let routes = node.drivers.network.route_snapshot().await;
     let result = NameTried {
-        addresses: to_pb(&result.addresses, &routes),
-        tasks: to_pb(&result.tasks, &routes),
+        addresses: probes_to_pb(&result.addresses, &routes),
+        tasks: probes_to_pb(&result.tasks, &routes),
     };
     user.send(ToUser::NameTried(result)).await?;
     Ok(ExecEnded { exit_code: Some(0), reason: String::new() })
 }
 
-fn to_pb(probes: &[(Ipv4Addr, ConnectOutcome)], routes: &RouteSnapshot) -> Vec<AddressTried> {
+fn probes_to_pb(
+    probes: &[(Ipv4Addr, ConnectOutcome)],
+    routes: &RouteSnapshot,
+) -> Vec<AddressTried> {
     let outcome_name = |outcome: &ConnectOutcome| match outcome {
         ConnectOutcome::Accepted => "accepts",
         ConnectOutcome::Refused => "refuses",

@@ -27,6 +27,7 @@ pub(super) async fn run(
         Ok(None) => return failed("the container no longer exists"),
         Err(error) => return Ok(runtime_error_to_pb(&error)),
     };
+    // Port 0 in a request stands for the container's default port.
     let resolve = |&port: &u32| if port == 0 { Ok(default_port) } else { u16::try_from(port) };
     let Ok(resolved) = requested.iter().map(resolve).collect::<Result<Vec<_>, _>>() else {
         return failed("field `check_ports`: a port must be at most 65535");

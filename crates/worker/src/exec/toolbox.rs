@@ -25,7 +25,7 @@ use crate::node::{Node, container_id};
 /// Prefix of the IDs of toolbox containers. No task's container has it.
 const ID_PREFIX: &str = "toolbox-";
 /// The capability that is needed to access another process's files under `/proc`.
-const CAPABILITY: &str = "SYS_PTRACE";
+const PTRACE_CAPABILITY: &str = "SYS_PTRACE";
 /// The task's name resolution files, which are also mounted into the toolbox.
 const RESOLVER_FILES: [&str; 2] = ["hosts", "resolv.conf"];
 
@@ -51,7 +51,7 @@ impl Toolbox {
             .map_err(|error| runtime_error_to_pb(&error))?;
         let running = inspected.filter(|container| container.state == ContainerState::Running);
         let Some(task_pid) = running.and_then(|container| container.pid) else {
-            return Err(failed("the task's container has ended"));
+            return Err(failure_result("the task's container has ended"));
         };
         let spec = container_spec(node, task, &image, args, start, task_pid)?;
         let toolbox = Self { id: spec.id.clone(), _image: image };
@@ -99,7 +99,8 @@ pub(super) async fn ensure_image(
     image: &str,
     user: &UserSender,
 ) -> Result<Image, ExecEnded> {
-    let reference: &ImageReference = &image.parse().map_err(|error| failed(error_chain(&error)))?;
+    let reference: &ImageReference =
+        &image.parse().map_err(|error| failure_result(error_chain(&error)))?;
     let (sender, mut progress) = watch::channel(PullProgress::default());
     let ensure = node.drivers.images.ensure(reference, sender);
     let notify = async {
@@ -115,10 +116,10 @@ pub(super) async fn ensure_image(
         fetched = ensure => fetched,
         never = notify => never,
     };
-    fetched.map_err(|error| failed(error_chain(&error)))
+    fetched.map_err(|error| failure_result(error_chain(&error)))
 }
 
-fn failed(reason: impl Into<String>) -> ExecEnded {
+fn failure_result(reason: impl Into<String>) -> ExecEnded {
     ExecEnded { exit_code: None, reason: reason.into() }
 }
 
@@ -132,10 +133,10 @@ fn container_spec(
 ) -> Result<ContainerSpec, ExecEnded> {
     static NEXT_ID: AtomicU32 = AtomicU32::new(0);
     let id = format!("{ID_PREFIX}{task}-{}", NEXT_ID.fetch_add(1, Ordering::Relaxed));
-    let id = ContainerId::new(id).map_err(|error| failed(error.to_string()))?;
+    let id = ContainerId::new(id).map_err(|error| failure_result(error.to_string()))?;
     let root = ImageRoot { volumes: Vec::new(), ..ImageRoot::from(image) };
     let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
-    let files = RESOLVER_FILES.map(|name| (node.data.task(task).join(name), name));
+    let files = RESOLVER_FILES.map(|name| (node.data.task_dir(task).join(name), name));
     let files = files.into_iter().filter(|(source, _)| source.exists());
     Ok(ContainerSpec {
         entrypoint: Some(args),
@@ -156,7 +157,7 @@ fn container_spec(
             attended: true,
             // Share the namespaces of the task's process.
             beside: Some(task_pid),
-            cap_add: vec![CAPABILITY.to_owned()],
+            cap_add: vec![PTRACE_CAPABILITY.to_owned()],
             ..RuntimeOptions::default()
         },
         ..ContainerSpec::new(id, root)

@@ -21,9 +21,9 @@ pub struct BatchEntry {
 pub enum EntryStream {
     Stdout,
     Stderr,
-    /// Loss notices. They carry the current time, and Loki rejects lines that are an hour older than the newest line of
-    /// their stream, so notices must not share a stream with delayed lines.
-    Cluster,
+    /// The stream of loss notices, named `cluster`. A notice carries the current time, and Loki rejects lines that are
+    /// an hour older than the newest line of their stream, so notices must not share a stream with delayed lines.
+    LossNotice,
 }
 
 /// A loss notice for each gap in the checkpoint, followed by log lines grouped by task.
@@ -36,23 +36,23 @@ pub struct LogBatch {
 }
 
 impl EntryStream {
-    pub const ALL: [Self; 3] = [Self::Stdout, Self::Stderr, Self::Cluster];
+    pub const ALL: [Self; 3] = [Self::Stdout, Self::Stderr, Self::LossNotice];
 
     pub fn name(self) -> &'static str {
         match self {
             Self::Stdout => "stdout",
             Self::Stderr => "stderr",
-            Self::Cluster => "cluster",
+            Self::LossNotice => "cluster",
         }
     }
 }
 
 impl BatchEntry {
     pub fn loss_notice(gap: &LogGap) -> Self {
-        let (source, text) = (gap.source.clone(), gap.notice().into_bytes());
+        let (source, text) = (gap.source.clone(), gap.notice_text().into_bytes());
         Self {
             source,
-            stream: EntryStream::Cluster,
+            stream: EntryStream::LossNotice,
             unix_nanos: now_unix_nanos(),
             text,
             end_position: None,

@@ -53,14 +53,18 @@ pub struct CursorPosition {
 pub struct LogGap {
     pub source: Arc<SourceLabels>,
     pub cause: GapCause,
+    /// Number of lost lines, or `None` if it is unknown.
     pub lines: MissedRecords,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GapCause {
+    /// The log file was rotated away before its lines were sent.
     Rotated,
+    /// The task's log was deleted before its lines were sent.
     Deleted,
+    /// The target rejected the lines.
     Refused,
 }
 
@@ -116,7 +120,7 @@ impl TargetCheckpoint {
 
 impl LogGap {
     /// Returns the text of the loss notice, which is sent in place of the missing lines.
-    pub fn notice(&self) -> String {
+    pub fn notice_text(&self) -> String {
         let amount = match self.lines {
             Some(1) => "1 line".to_owned(),
             Some(lines) => format!("{lines} lines"),

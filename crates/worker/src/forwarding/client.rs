@@ -30,12 +30,14 @@ impl TargetClient {
     /// Creates a client without connecting. Blocks while it reads the host's CA certificates.
     pub fn new(config: &pb::LogOrder, own_address: IpAddr) -> Result<Self, ClientSetupError> {
         let address = LogTargetAddress::parse(&config.url);
-        let address = address.map_err(|_| ClientSetupError::UnknownAddress)?;
-        let published = match config.published_port.map(u16::try_from) {
+        let address = address.map_err(|_| ClientSetupError::UnsupportedAddress)?;
+        // A target that runs in the cluster is reached through its published port on this node. Port 0 means that it
+        // has none.
+        let published_addr = match config.published_port.map(u16::try_from) {
             None => None,
             Some(Ok(port @ 1..)) => Some(SocketAddr::new(own_address, port)),
             Some(_) => {
-                return Err(ClientSetupError::Unpublished {
+                return Err(ClientSetupError::PortNotPublished {
                     service: address.host,
                     port: address.port,
                 });
@@ -46,11 +48,11 @@ impl TargetClient {
         let tls = tls.map_err(|error| ClientSetupError::Client(error.to_string()))?;
         let client = match (address.format, tls) {
             (LogTargetFormat::Syslog, Some(tls)) => {
-                ProtocolClient::Syslog(syslog::SyslogClient::new(&address, published, tls)?)
+                ProtocolClient::Syslog(syslog::SyslogClient::new(&address, published_addr, tls)?)
             }
             (_, tls) => ProtocolClient::Http(http::HttpLogClient::new(
                 &address,
-                published,
+                published_addr,
                 tls,
                 &config.headers,
             )?),

@@ -3,7 +3,7 @@
 //! A line is dropped only if the target accepts the notice of its loss. A target that rejects everything, for example
 //! because its address is wrong, therefore counts as failing and loses no lines.
 //!
-//! Loki stores the valid lines of a batch that it rejects. It receives them again with the halves, and deduplicates
+//! When Loki rejects a batch, it still stores the valid lines. Bisecting sends these lines again, and Loki deduplicates
 //! them.
 
 use std::ops::Range;
@@ -25,15 +25,16 @@ const DELIVERY_TIME_LIMIT: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub struct BatchDelivery {
     /// Number of entries, from the start of the batch, that were accepted or dropped.
-    pub completed: usize,
+    pub completed_entries: usize,
     /// Counts of dropped lines, by source, for which the target has not received a loss notice yet.
     pub dropped_lines: Vec<(Arc<SourceLabels>, u64)>,
-    /// Whether one further line was dropped, whose loss notice the target has already accepted.
+    /// Whether a line was dropped whose loss notice the target has already accepted. That line is not in
+    /// `dropped_lines`.
     pub sent_loss_notice: bool,
     /// The target's error message for the last dropped line.
     pub last_rejection: Option<String>,
     /// Number of entries in the smallest request that was too large for the target.
-    pub oversized_len: Option<usize>,
+    pub oversized_entry_count: Option<usize>,
     pub failure: Option<SendError>,
 }
 
@@ -51,7 +52,8 @@ impl BatchDelivery {
                     Ok(())
                 }
                 Ok(SendOutcome::Rejected { is_too_large, .. }) if range.len() > 1 => {
-                    self.oversized_len = is_too_large.then_some(range.len()).or(self.oversized_len);
+                    self.oversized_entry_count =
+                        is_too_large.then_some(range.len()).or(self.oversized_entry_count);
                     ranges.extend(bisect(range));
                     continue;
                 }
@@ -59,8 +61,10 @@ impl BatchDelivery {
                     self.drop_entry(client, &batch.entries[range.start], reason).await
                 }
                 Err(failure) => {
-                    self.oversized_len =
-                        failure.may_be_too_large.then_some(range.len()).or(self.oversized_len);
+                    self.oversized_entry_count = failure
+                        .may_be_too_large
+                        .then_some(range.len())
+                        .or(self.oversized_entry_count);
                     Err(failure)
                 }
             };
@@ -68,7 +72,7 @@ impl BatchDelivery {
                 self.failure = Some(failure);
                 return;
             }
-            self.completed = end;
+            self.completed_entries = end;
             if started.elapsed() > DELIVERY_TIME_LIMIT {
                 return;
             }
@@ -81,6 +85,7 @@ impl BatchDelivery {
         entry: &BatchEntry,
         reason: String,
     ) -> Result<(), SendError> {
+        // An entry without a position is itself a loss notice, which is never dropped.
         if entry.end_position.is_none() {
             return Err(SendError::new(reason));
         }

@@ -33,24 +33,25 @@ pub struct HttpLogClient {
 }
 
 impl HttpLogClient {
-    /// Creates a client. If `published` is set, the client connects there instead of to the host in `address`.
+    /// Creates a client. If `published_addr` is set, the client connects there instead of to the host in `address`.
+    /// `secret` holds the HTTP headers to send with each request.
     pub fn new(
         address: &LogTargetAddress,
-        published: Option<SocketAddr>,
+        published_addr: Option<SocketAddr>,
         tls: Option<ClientConfig>,
         secret: &[u8],
     ) -> Result<Self, ClientSetupError> {
         let scheme = if address.is_tls { "https" } else { "http" };
         let login = address.login.as_ref().map(|login| format!("{}@", login.expose()));
         let (login, path) = (login.unwrap_or_default(), address.path.expose());
-        let port = published.map_or(address.port, |published| published.port());
+        let port = published_addr.map_or(address.port, |published_addr| published_addr.port());
         let mut server = address.clone();
         server.port = port;
-        let url = Url::parse(&format!("{scheme}://{login}{}{path}", server.server()));
+        let url = Url::parse(&format!("{scheme}://{login}{}{path}", server.host_and_port()));
         let url = url.map_err(|error| ClientSetupError::Url(error.into()))?;
 
         let headers = log_target::parse_headers(secret)
-            .map_err(|problem| ClientSetupError::Secret(problem.to_string()))?;
+            .map_err(|problem| ClientSetupError::InvalidSecret(problem.to_string()))?;
         let mut builder = reqwest::Client::builder()
             .user_agent(concat!("cluster-worker/", env!("CARGO_PKG_VERSION")))
             .default_headers(header_map(&headers)?)
@@ -59,8 +60,8 @@ impl HttpLogClient {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT);
         let is_loopback = address.host.parse().is_ok_and(|host: IpAddr| host.is_loopback());
-        if let Some(published) = published {
-            builder = builder.no_proxy().resolve(&address.host, published);
+        if let Some(published_addr) = published_addr {
+            builder = builder.no_proxy().resolve(&address.host, published_addr);
         } else if is_loopback || address.host == "localhost" {
             builder = builder.no_proxy();
         }
@@ -73,7 +74,7 @@ impl HttpLogClient {
         Ok(Self { client, url, format: address.format, credentials: credentials.collect() })
     }
 
-    pub async fn send(&self, body: Vec<u8>, entries: usize) -> Result<SendOutcome, SendError> {
+    pub async fn send(&self, body: Vec<u8>, entry_count: usize) -> Result<SendOutcome, SendError> {
         let content_type = if self.format == LogTargetFormat::Otlp {
             otlp::CONTENT_TYPE
         } else {
@@ -92,7 +93,7 @@ impl HttpLogClient {
         {
             body.extend_from_slice(&chunk);
         }
-        self.classify_response(response.status(), response.headers(), &body, entries)
+        self.classify_response(response.status(), response.headers(), &body, entry_count)
     }
 
     fn classify_response(
@@ -100,7 +101,7 @@ impl HttpLogClient {
         status: StatusCode,
         headers: &HeaderMap,
         body: &[u8],
-        entries: usize,
+        entry_count: usize,
     ) -> Result<SendOutcome, SendError> {
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let is_protobuf =
@@ -126,7 +127,7 @@ impl HttpLogClient {
             text if text.is_empty() || text.starts_with('<') => format!("HTTP {status}"),
             text => format!("HTTP {status}: {text}"),
         };
-        match (status.as_u16(), loki::ignored_line_count(&text, entries)) {
+        match (status.as_u16(), loki::ignored_line_count(&text, entry_count)) {
             // Vendors publish base URLs, to which OpenTelemetry's own exporters append the path.
             (404, _)
                 if self.format == LogTargetFormat::Otlp
@@ -167,7 +168,7 @@ fn header_map(headers: &[(&str, &str)]) -> Result<HeaderMap, ClientSetupError> {
         Some((HeaderName::from_bytes(name.as_bytes()).ok()?, value))
     };
     let map: Option<HeaderMap> = headers.iter().map(header).collect();
-    map.ok_or(ClientSetupError::Header)
+    map.ok_or(ClientSetupError::InvalidHeader)
 }
 
 /// Returns a TLS config without root certificates. Plain HTTP uses it, so that it also works on a host without CAs.

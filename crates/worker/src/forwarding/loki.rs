@@ -47,10 +47,11 @@ pub fn encode(entries: &[BatchEntry]) -> Vec<u8> {
     serde_json::to_vec(&PushRequest { streams: streams.collect() }).unwrap_or_default()
 }
 
-/// Returns the number of lines that Loki ignored as too old, if the response covers all `entries`. A response describes
-/// only one stream. After a long outage there may be thousands of such lines, too many to find by bisecting.
-pub fn ignored_line_count(response: &str, entries: usize) -> Option<u64> {
+/// Returns the number of lines that Loki ignored as too old. Loki's response describes only one stream, so the number
+/// is returned only if that stream contains all `entry_count` entries of the request. The number avoids bisecting,
+/// which is too slow for the thousands of old lines after a long outage.
+pub fn ignored_line_count(response: &str, entry_count: usize) -> Option<u64> {
     let (ignored, rest) = response.rsplit_once("total ignored: ")?.1.split_once(" out of ")?;
     let total: usize = rest.split_whitespace().next()?.parse().ok()?;
-    ignored.parse().ok().filter(|_| total == entries)
+    ignored.parse().ok().filter(|_| total == entry_count)
 }

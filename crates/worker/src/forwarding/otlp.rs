@@ -84,7 +84,7 @@ struct RpcStatus {
 pub fn encode(entries: &[BatchEntry]) -> Vec<u8> {
     let same_resource = |prev: &BatchEntry, next: &BatchEntry| {
         std::sync::Arc::ptr_eq(&prev.source, &next.source)
-            && (prev.stream == EntryStream::Cluster) == (next.stream == EntryStream::Cluster)
+            && (prev.stream == EntryStream::LossNotice) == (next.stream == EntryStream::LossNotice)
     };
     let tasks = entries.chunk_by(same_resource).map(|entries| ResourceLogs {
         resource: resource(&entries[0].source, entries[0].stream),
@@ -95,7 +95,7 @@ pub fn encode(entries: &[BatchEntry]) -> Vec<u8> {
 
 fn resource(source: &SourceLabels, stream: EntryStream) -> Resource {
     // Loki creates one stream for each instance ID, and loss notices need their own stream.
-    let instance = if stream == EntryStream::Cluster { stream.name() } else { &source.task };
+    let instance = if stream == EntryStream::LossNotice { stream.name() } else { &source.task };
     let attributes = [
         ("service.name", source.service.as_str()),
         ("service.namespace", &source.stack),
@@ -108,7 +108,7 @@ fn resource(source: &SourceLabels, stream: EntryStream) -> Resource {
 }
 
 fn log_record(entry: &BatchEntry) -> LogRecord {
-    let stream = Some(entry.stream).filter(|stream| *stream != EntryStream::Cluster);
+    let stream = Some(entry.stream).filter(|stream| *stream != EntryStream::LossNotice);
     LogRecord {
         time_unix_nano: entry.unix_nanos,
         observed_time_unix_nano: entry.unix_nanos,

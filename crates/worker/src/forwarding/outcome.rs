@@ -41,17 +41,17 @@ impl SendError {
 #[derive(Debug, thiserror::Error)]
 pub enum ClientSetupError {
     #[error("this worker does not know such addresses; upgrade it")]
-    UnknownAddress,
+    UnsupportedAddress,
     #[error("no published port leads to port {port} of service `{service}`")]
-    Unpublished { service: String, port: u16 },
+    PortNotPublished { service: String, port: u16 },
     #[error("no certificate can have its host as a name")]
-    ServerName,
+    InvalidServerName,
     #[error("its URL cannot be used: {0}")]
     Url(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("its secret {0}")]
-    Secret(String),
+    InvalidSecret(String),
     #[error("its secret has a header that HTTP does not allow")]
-    Header,
+    InvalidHeader,
     /// Holds the message of the TLS or HTTP library.
     #[error("{0}")]
     Client(String),

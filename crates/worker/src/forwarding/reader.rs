@@ -38,10 +38,10 @@ pub enum CheckpointError {
 /// Reads this node's task logs for one target.
 pub struct TargetReader {
     pub checkpoint: TargetCheckpoint,
-    stored: Option<TargetCheckpoint>,
+    saved_checkpoint: Option<TargetCheckpoint>,
     /// The target's state directory.
     dir: PathBuf,
-    containers: PathBuf,
+    containers_dir: PathBuf,
 }
 
 impl TargetReader {
@@ -51,19 +51,27 @@ impl TargetReader {
             &dir,
             now_unix_nanos().min(created_at_ms.saturating_mul(1_000_000)),
         );
-        Self { checkpoint, stored: None, dir, containers }
+        Self { checkpoint, saved_checkpoint: None, dir, containers_dir: containers }
     }
 
-    /// Adds new tasks to the checkpoint. The filter is evaluated only once for each task, because it stops excluding
-    /// the target's own service while that service is being removed.
-    pub fn discover(&mut self, assigned: &AssignedTasks, node: &str, filter: &LogTargetFilter) {
+    /// Adds new tasks to the checkpoint. The filter is evaluated only once for each task. It excludes the service that
+    /// runs the target itself, but that exclusion ends while the service is being removed, and a second evaluation
+    /// would then forward the target's own logs.
+    pub fn discover_tasks(
+        &mut self,
+        assigned: &AssignedTasks,
+        node: &str,
+        filter: &LogTargetFilter,
+    ) {
         let new_cursor = |source: Option<SourceLabels>| {
             let selected = source.filter(|source| filter.selects(&source.service, &source.stack));
             selected.map(|source| TaskCursor { source: Arc::new(source), place: None })
         };
         for (task, assignment) in assigned {
             let task = task.to_string();
-            if !self.checkpoint.tasks.contains_key(&task) && self.containers.join(&task).exists() {
+            if !self.checkpoint.tasks.contains_key(&task)
+                && self.containers_dir.join(&task).exists()
+            {
                 self.checkpoint
                     .tasks
                     .insert(task, new_cursor(SourceLabels::from_assignment(assignment, node)));
@@ -79,7 +87,7 @@ impl TargetReader {
     pub fn read(&mut self, bytes: usize) -> LogBatch {
         let mut batch = LogBatch::default();
         for (task, cursor) in self.cursors_oldest_first() {
-            let read = self.resume(&task, &cursor).and_then(|opened| match opened {
+            let read = self.open_at_cursor(&task, &cursor).and_then(|opened| match opened {
                 Some((files, position)) => {
                     append_lines(&files, position, &cursor.source, bytes, &mut batch)
                 }
@@ -96,7 +104,7 @@ impl TargetReader {
     /// Advances the cursors past the entries that were accepted or dropped.
     pub fn commit(&mut self, batch: &LogBatch, delivery: &BatchDelivery) {
         let checkpoint = &mut self.checkpoint;
-        let completed = &batch.entries[..delivery.completed];
+        let completed = &batch.entries[..delivery.completed_entries];
         let notices = completed.iter().take_while(|entry| entry.end_position.is_none()).count();
         checkpoint.gaps.drain(..notices);
         for lines in
@@ -124,7 +132,7 @@ impl TargetReader {
         self.release_retained_logs();
         // Save before deleting logs. Otherwise, after a crash in between, the checkpoint would refer to missing logs.
         let stored = self.store();
-        let Self { checkpoint, containers, .. } = self;
+        let Self { checkpoint, containers_dir: containers, .. } = self;
         let mut vanished = Vec::new();
         checkpoint.tasks.retain(|task, cursor| {
             // Check the container first: its log is retained before the container is removed.
@@ -143,9 +151,9 @@ impl TargetReader {
     }
 
     fn store(&mut self) -> Result<(), CheckpointError> {
-        if self.stored.as_ref() != Some(&self.checkpoint) {
+        if self.saved_checkpoint.as_ref() != Some(&self.checkpoint) {
             self.checkpoint.store(&self.dir)?;
-            self.stored = Some(self.checkpoint.clone());
+            self.saved_checkpoint = Some(self.checkpoint.clone());
         }
         Ok(())
     }
@@ -155,10 +163,10 @@ impl TargetReader {
         let retained_ids = retained::task_ids(&self.dir);
         let (mut tasks, mut bytes) = (0, 0);
         for (task, cursor) in self.cursors_oldest_first().into_iter().rev() {
-            if !retained_ids.contains(&task) || self.containers.join(&task).exists() {
+            if !retained_ids.contains(&task) || self.containers_dir.join(&task).exists() {
                 continue;
             }
-            let lost = self.resume(&task, &cursor).and_then(|opened| {
+            let lost = self.open_at_cursor(&task, &cursor).and_then(|opened| {
                 let Some((files, CursorPosition { bookmark, .. })) = opened else {
                     return Ok(Some(0));
                 };
@@ -167,7 +175,7 @@ impl TargetReader {
                 }
                 (tasks, bytes) = (tasks + 1, bytes + files.total_bytes());
                 let over_limit = tasks > retained::TASKS_MAX || bytes > retained::BYTES_MAX;
-                over_limit.then(|| files.count(bookmark)).transpose()
+                over_limit.then(|| files.count_records_after(bookmark)).transpose()
             });
             if let Some(lost) = lost.transpose() {
                 self.checkpoint.record_loss(&cursor.source, GapCause::Deleted, lost.ok());
@@ -176,8 +184,8 @@ impl TargetReader {
         }
     }
 
-    /// Returns the cursors, furthest behind first. This order starves no task, and sends the tasks of a slot one after
-    /// another.
+    /// Returns the cursors, furthest behind first. This order starves no task, and sends the log of a replaced task
+    /// before the log of its successor.
     fn cursors_oldest_first(&self) -> Vec<(String, TaskCursor)> {
         let tasks = self.checkpoint.tasks.iter();
         let mut tasks: Vec<_> =
@@ -188,13 +196,13 @@ impl TargetReader {
 
     /// Opens a task's log at its cursor, and records lines that were lost to rotation. Returns `None` if the log is
     /// empty.
-    fn resume(
+    fn open_at_cursor(
         &mut self,
         task: &str,
         previous: &TaskCursor,
     ) -> io::Result<Option<(LogSnapshot, CursorPosition)>> {
         let from = previous.place.map(|position| position.bookmark);
-        let mut files = LogSnapshot::open(&self.containers.join(task), from);
+        let mut files = LogSnapshot::open(&self.containers_dir.join(task), from);
         // Check for a retained log afterwards: the container's removal may have started in the meantime.
         let retained_dir = retained::root_dir(&self.dir).join(task);
         if retained_dir.exists() {
@@ -202,8 +210,8 @@ impl TargetReader {
         }
         let files = files?;
         let start = match from {
-            Some(from) => Some(files.resume(from)),
-            None => files.find(self.checkpoint.since_unix_nanos)?,
+            Some(from) => Some(files.resume_position(from)),
+            None => files.seek_time(self.checkpoint.since_unix_nanos)?,
         };
         let Some((bookmark, missed)) = start else { return Ok(None) };
         self.checkpoint.record_loss(&previous.source, GapCause::Rotated, missed);

@@ -17,18 +17,19 @@ pub const BYTES_MAX: u64 = 64 << 20;
 pub const TASKS_MAX: usize = 500;
 const SOURCE_FILE: &str = "source.json";
 
-pub fn root_dir(target: &Path) -> PathBuf {
-    target.join("ended")
+pub fn root_dir(target_dir: &Path) -> PathBuf {
+    target_dir.join("ended")
 }
 
 /// Retains a task's log for all targets, even if their filter excludes the task: the filters are unknown before the
 /// first session.
 pub fn retain_log(data: &DataDir, task: TaskId, source: Option<&SourceLabels>) -> io::Result<()> {
     let container = data.containers().join(task.to_string());
-    for target in fs::read_dir(data.log_targets()).into_iter().flatten().flatten() {
-        let root = root_dir(&target.path());
+    for target_dir in fs::read_dir(data.log_targets_dir()).into_iter().flatten().flatten() {
+        let root = root_dir(&target_dir.path());
         let (log_dir, temp_dir) = (root.join(task.to_string()), root.join(format!("{task}.tmp")));
-        // This looser limit applies while no sender is running to enforce `TASKS_MAX`.
+        // A running sender enforces `TASKS_MAX`. This limit of twice as many logs bounds the directory while no sender
+        // runs.
         let has_capacity = fs::read_dir(&root).is_ok_and(|entries| entries.count() < 2 * TASKS_MAX);
         if !has_capacity || log_dir.exists() || !container.exists() {
             continue;
@@ -44,13 +45,14 @@ pub fn retain_log(data: &DataDir, task: TaskId, source: Option<&SourceLabels>) -
 }
 
 /// Returns the IDs of the tasks whose logs are retained for a target.
-pub fn task_ids(target: &Path) -> Vec<String> {
-    let entries = fs::read_dir(root_dir(target)).into_iter().flatten().flatten();
+pub fn task_ids(target_dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(root_dir(target_dir)).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
     names.filter(|name| name.parse::<TaskId>().is_ok()).collect()
 }
 
 /// Returns the labels of a retained log, or `None` if the task was no longer assigned or must not be forwarded.
-pub fn load_source(target: &Path, task: &str) -> Option<SourceLabels> {
-    serde_json::from_slice(&fs::read(root_dir(target).join(task).join(SOURCE_FILE)).ok()?).ok()?
+pub fn load_source(target_dir: &Path, task: &str) -> Option<SourceLabels> {
+    serde_json::from_slice(&fs::read(root_dir(target_dir).join(task).join(SOURCE_FILE)).ok()?)
+        .ok()?
 }

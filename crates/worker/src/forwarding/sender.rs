@@ -36,7 +36,7 @@ const REPORT_INTERVALS: u32 = 5;
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
 pub struct TargetSender {
-    shared: Arc<LogForwarder>,
+    forwarder: Arc<LogForwarder>,
     dir: PathBuf,
     own_address: IpAddr,
     /// The client, or `None` if it has not been created yet or its creation failed.
@@ -50,7 +50,7 @@ pub struct TargetSender {
 impl TargetSender {
     pub fn new(shared: &Arc<LogForwarder>, dir: PathBuf, own_address: IpAddr) -> Self {
         Self {
-            shared: shared.clone(),
+            forwarder: shared.clone(),
             dir,
             own_address,
             client: None,
@@ -75,7 +75,7 @@ impl TargetSender {
         configs: &mut watch::Receiver<pb::LogOrder>,
         stop: &CancellationToken,
     ) -> Result<(), JoinError> {
-        let (dir, containers) = (self.dir.clone(), self.shared.data.containers());
+        let (dir, containers) = (self.dir.clone(), self.forwarder.data.containers());
         let created_at_ms = configs.borrow().created_at_ms;
         let mut reader = run_blocking(move || {
             let mut reader = TargetReader::open(dir, containers, created_at_ms);
@@ -86,15 +86,15 @@ impl TargetSender {
         .await?;
         loop {
             let started = Instant::now();
-            // Read the assignments before the config: the config excludes the target's own service before that
-            // service's tasks are assigned.
-            let assigned = self.shared.assigned.borrow().clone();
+            // Read the assignments before the config. The config excludes the service that runs the target before that
+            // service's tasks are assigned, so in this order no such task is seen with an outdated filter.
+            let assigned = self.forwarder.assigned_tasks.borrow().clone();
             let config = self.apply_config(configs.borrow_and_update());
-            let (shared, bytes) = (self.shared.clone(), self.batch_bytes);
+            let (shared, bytes) = (self.forwarder.clone(), self.batch_bytes);
             let filter = filter_from_pb(config.filter.clone());
             let batch;
             (reader, batch) = run_blocking(move || {
-                reader.discover(&assigned, &shared.node_name, &filter);
+                reader.discover_tasks(&assigned, &shared.node_name, &filter);
                 let batch = Arc::new(reader.read(bytes));
                 (reader, batch)
             })
@@ -167,8 +167,9 @@ impl TargetSender {
         delivery: &BatchDelivery,
         started: Instant,
     ) -> Instant {
-        let has_more = batch.bytes >= self.batch_bytes || delivery.completed < batch.entries.len();
-        let bytes = match delivery.oversized_len {
+        let has_more =
+            batch.bytes >= self.batch_bytes || delivery.completed_entries < batch.entries.len();
+        let bytes = match delivery.oversized_entry_count {
             Some(entries) => batch.bytes / batch.entries.len() * entries / 2,
             None => self.batch_bytes + BATCH_GROWTH_BYTES,
         };
@@ -202,7 +203,7 @@ impl TargetSender {
         {
             return;
         }
-        let has_changed = self.shared.report.send_if_modified(|report| {
+        let has_changed = self.forwarder.report.send_if_modified(|report| {
             let is_new = !report.targets.contains(&self.progress);
             if is_new {
                 report.targets.retain(|target| target.id != config.id);

@@ -20,6 +20,7 @@ impl SourceLabels {
     /// Returns the labels of a task, or `None` if its logs must not leave this node.
     pub fn from_assignment(assignment: &Assignment, node: &str) -> Option<Self> {
         let service = &assignment.service_name;
+        // `keep_off` keeps the task's logs off other hosts.
         (!assignment.spec.container.options.log.keep_off).then(|| Self {
             service: service.clone(),
             stack: assignment.stack.clone(),

@@ -27,22 +27,23 @@ const TEXT_BYTES_MAX: usize = 7680;
 const FACILITY_DAEMON: u8 = 24;
 
 pub struct SyslogClient {
-    server: String,
-    name: ServerName<'static>,
+    server_addr: String,
+    tls_server_name: ServerName<'static>,
     tls: TlsConnector,
 }
 
 impl SyslogClient {
-    /// Creates a client. If `published` is set, the client connects there instead of to the host in `address`.
+    /// Creates a client. If `published_addr` is set, the client connects there instead of to the host in `address`.
     pub fn new(
         address: &LogTargetAddress,
-        published: Option<SocketAddr>,
+        published_addr: Option<SocketAddr>,
         tls: ClientConfig,
     ) -> Result<Self, ClientSetupError> {
         let name = ServerName::try_from(address.host.clone());
         Ok(Self {
-            server: published.map_or_else(|| address.server(), |addr| addr.to_string()),
-            name: name.map_err(|_| ClientSetupError::ServerName)?,
+            server_addr: published_addr
+                .map_or_else(|| address.host_and_port(), |addr| addr.to_string()),
+            tls_server_name: name.map_err(|_| ClientSetupError::InvalidServerName)?,
             tls: Arc::new(tls).into(),
         })
     }
@@ -53,9 +54,9 @@ impl SyslogClient {
 
     async fn transfer(&self, messages: &[u8]) -> io::Result<()> {
         let connect = async {
-            let socket = TcpStream::connect(&self.server).await?;
+            let socket = TcpStream::connect(&self.server_addr).await?;
             socket.set_nodelay(true)?;
-            self.tls.connect(self.name.clone(), socket).await
+            self.tls.connect(self.tls_server_name.clone(), socket).await
         };
         let mut stream = tokio::time::timeout(CONNECT_TIMEOUT, connect).await??;
         stream.write_all(messages).await?;
@@ -77,7 +78,7 @@ pub fn encode(entries: &[BatchEntry]) -> Vec<u8> {
     for entry in entries {
         let severity = match entry.stream {
             EntryStream::Stderr => 3,
-            EntryStream::Cluster => 4,
+            EntryStream::LossNotice => 4,
             EntryStream::Stdout => 6,
         };
         let time = UNIX_EPOCH + Duration::from_nanos(entry.unix_nanos);

@@ -26,7 +26,9 @@ fn numbered_lines(numbers: Range<u64>) -> String {
 /// Writes numbered lines, in chunks that are smaller than the smallest log file.
 fn write_lines(log: &mut TestLog, numbers: Range<u64>) {
     let end = numbers.end;
-    numbers.step_by(50).for_each(|first| log.stdout(numbered_lines(first..end.min(first + 50))));
+    numbers
+        .step_by(50)
+        .for_each(|first| log.write_stdout(numbered_lines(first..end.min(first + 50))));
 }
 
 /// Asserts that each of `count` lines either arrives once and in order, or is reported as lost to both the target and
@@ -35,8 +37,8 @@ async fn wait_for_lines(node: &TestNode, loki: &MockLoki, count: u64) -> u64 {
     let is_done = |report: &LogProgress| report.sent_lines + report.lost_lines >= count;
     let progress =
         node.wait_for_progress(1, |report| is_done(report) && report.error.is_empty()).await;
-    wait_until("notices of all losses", || loki.reported_losses() == progress.lost_lines).await;
-    let numbers = loki.numbers();
+    wait_until("notices of all losses", || loki.reported_lost_lines() == progress.lost_lines).await;
+    let numbers = loki.line_numbers();
     assert!(numbers.is_sorted_by(|prev, next| prev < next), "a line arrived twice");
     assert_eq!((progress.sent_lines, progress.uncounted_gaps), (numbers.len() as u64, 0));
     assert_eq!(progress.sent_lines + progress.lost_lines, count);
@@ -48,22 +50,23 @@ async fn lines_arrive_intact_with_labels_and_unique_timestamps() {
     let (mut node, loki) = (TestNode::new(), MockLoki::start().await);
     let mut log =
         node.add_task_with(1, "web", LogRotation::default(), |task| task.stack = "shop".into());
-    log.stdout("before the target\n");
+    log.write_stdout("before the target\n");
     tokio::time::sleep(Duration::from_millis(2)).await;
     node.start(vec![target_config(1, &loki.url())]).await;
     let long = "x".repeat(100_000);
-    log.stdout(format!("same\nsame\n\n{long}\n"));
-    log.stderr(b"a\xff\x00\"\x1b[0m\n");
+    log.write_stdout(format!("same\nsame\n\n{long}\n"));
+    log.write_stderr(b"a\xff\x00\"\x1b[0m\n");
     node.wait_for_progress(1, |report| report.sent_lines == 5).await;
-    assert_eq!(loki.texts("stdout"), ["same", "same", "", &long]);
-    assert_eq!(loki.texts("stderr"), ["a\u{fffd}\0\"\x1b[0m"]);
+    assert_eq!(loki.lines_of_stream("stdout"), ["same", "same", "", &long]);
+    assert_eq!(loki.lines_of_stream("stderr"), ["a\u{fffd}\0\"\x1b[0m"]);
     assert!(loki.has_distinct_times(), "Loki would deduplicate identical lines");
     let labels =
         r#"{"node":"worker-1","service":"web","stack":"shop","stream":"stderr","task":"web.1"}"#;
     assert_eq!(loki.last_labels(), serde_json::from_str::<serde_json::Value>(labels).unwrap());
 
-    log.stdout("y".repeat(1 << 20) + "\n");
-    wait_until("a line of 1 MiB", || loki.texts("stdout")[4..].concat().len() == 1 << 20).await;
+    log.write_stdout("y".repeat(1 << 20) + "\n");
+    wait_until("a line of 1 MiB", || loki.lines_of_stream("stdout")[4..].concat().len() == 1 << 20)
+        .await;
 }
 
 #[tokio::test]
@@ -83,21 +86,21 @@ async fn recovered_target_gets_remaining_lines_and_loss_count() {
     loki.set_mode(LokiMode::Healthy);
     node.restart().await;
     assert!(wait_for_lines(&node, &loki, 10_000).await > 9000);
-    assert_eq!(loki.numbers().last(), Some(&9999));
+    assert_eq!(loki.line_numbers().last(), Some(&9999));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_target_blocks_neither_writer_nor_other_targets() {
-    let (mut node, slow, quick) =
+    let (mut node, slow, fast) =
         (TestNode::new(), MockLoki::start().await, MockLoki::start().await);
     let mut log = node.add_task(1, "web", SMALL_FILES);
-    node.start(vec![target_config(1, &slow.url()), target_config(2, &quick.url())]).await;
+    node.start(vec![target_config(1, &slow.url()), target_config(2, &fast.url())]).await;
     slow.set_mode(LokiMode::Stalls);
     write_lines(&mut log, 0..10);
     wait_until("a stalled request", || slow.request_count() == 1).await;
     write_lines(&mut log, 10..20_000);
     node.wait_for_progress(2, |report| report.sent_lines + report.lost_lines == 20_000).await;
-    assert_eq!((slow.request_count(), slow.numbers().len()), (1, 0));
+    assert_eq!((slow.request_count(), slow.line_numbers().len()), (1, 0));
     slow.set_mode(LokiMode::Healthy);
     assert!(wait_for_lines(&node, &slow, 20_000).await > 0);
 }
@@ -109,7 +112,7 @@ async fn bisection_finds_the_rejected_lines() {
         let mut log = node.add_task(1, "web", LogRotation::default());
         loki.set_mode(LokiMode::RejectsBadLine { stores_valid_lines });
         node.start(vec![target_config(1, &loki.url())]).await;
-        log.stdout(
+        log.write_stdout(
             numbered_lines(0..700)
                 + "bad\n"
                 + &numbered_lines(701..900)
@@ -146,7 +149,7 @@ async fn batches_shrink_to_the_target_limit() {
         let mut log = node.add_task(1, "web", LogRotation::default());
         loki.set_mode(LokiMode::LimitsBodySize { status, bytes: 40_000 });
         node.start(vec![target_config(1, &loki.url())]).await;
-        log.stdout(numbered_lines(0..10_000));
+        log.write_stdout(numbered_lines(0..10_000));
         assert_eq!(wait_for_lines(&node, &loki, 10_000).await, 0);
     }
 }
@@ -169,7 +172,7 @@ async fn lines_too_old_for_loki_need_no_bisection() {
     let mut log = node.add_task(1, "web", LogRotation::default());
     loki.set_mode(LokiMode::IgnoresBelow(300));
     node.start(vec![target_config(1, &loki.url())]).await;
-    log.stdout(numbered_lines(0..500));
+    log.write_stdout(numbered_lines(0..500));
     assert_eq!((wait_for_lines(&node, &loki, 500).await, loki.request_count()), (300, 2));
 }
 
@@ -205,7 +208,7 @@ async fn in_cluster_target_uses_published_port_without_own_logs() {
     let config =
         LogOrder { filter, published_port: Some(0), ..target_config(1, "loki+http://loki:3100") };
     node.start(vec![config.clone()]).await;
-    logs[0].stdout("received a push\n");
+    logs[0].write_stdout("received a push\n");
     write_lines(&mut logs[1], 0..10);
     let error = node.wait_for_progress(1, |report| !report.error.is_empty()).await.error;
     assert_eq!(error, "no published port leads to port 3100 of service `loki`");
@@ -252,9 +255,9 @@ async fn retained_logs_beyond_the_limit_count_as_lost() {
     node.wait_for_progress(1, |report| report.lost_lines == 10).await;
     loki.set_mode(LokiMode::Healthy);
     assert_eq!(wait_for_lines(&node, &loki, 2 * tasks).await, 10);
-    assert_eq!(loki.numbers()[0], 10);
+    assert_eq!(loki.line_numbers()[0], 10);
     assert_eq!(
-        loki.texts("cluster")[0],
+        loki.lines_of_stream("cluster")[0],
         "[cluster] lost 2 lines of job.1: the task was removed first"
     );
 }
@@ -266,7 +269,8 @@ async fn node_local_logs_are_not_forwarded() {
     let disable_forwarding =
         |task: &mut Assignment| Arc::make_mut(&mut task.spec).container.options.log.keep_off = true;
     for task in [1, 2] {
-        node.add_task_with(task, "vault", SMALL_FILES, disable_forwarding).stdout("private\n");
+        node.add_task_with(task, "vault", SMALL_FILES, disable_forwarding)
+            .write_stdout("private\n");
     }
     node.remove_task(2).await;
     write_lines(&mut node.add_task(3, "web", SMALL_FILES), 0..10);

@@ -25,18 +25,24 @@ const MANAGER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The images that service revisions refer to. The session requests them from its manager when the disk is nearly full.
 #[derive(Default)]
 pub struct RevisionImages {
-    pub requested: Notify,
-    pub received: watch::Sender<KeptImages>,
+    pub refresh_requested: Notify,
+    pub latest_list: watch::Sender<KeptImages>,
 }
 
-/// Removes unused images whenever the disk usage exceeds `limit` percent. Never returns.
-pub async fn run_image_gc(node: Arc<Node>, revision_images: Arc<RevisionImages>, limit: u8) {
+/// Removes unused images whenever the disk usage exceeds `limit_percent`. Never returns.
+pub async fn run_image_gc(
+    node: Arc<Node>,
+    revision_images: Arc<RevisionImages>,
+    limit_percent: u8,
+) {
     let Some(stored) = node.drivers.images.store_access() else { return };
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        if let Err(error) = collect_garbage(&node.data, &revision_images, stored, limit).await {
+        if let Err(error) =
+            collect_garbage(&node.data, &revision_images, stored, limit_percent).await
+        {
             tracing::warn!(error = error_chain(&error), "image garbage collection failed");
         }
     }
@@ -46,24 +52,24 @@ async fn collect_garbage(
     data: &DataDir,
     revision_images: &RevisionImages,
     StoreAccess { store, .. }: StoreAccess<'_>,
-    limit: u8,
+    limit_percent: u8,
 ) -> Result<(), cluster_image::ImageError> {
     let space = store.capacity().await?;
-    let percent = |percent: u64| space.total / 100 * percent;
-    let free = 100 - u64::from(limit.min(100));
-    if limit >= 100 || space.free >= percent(free) {
+    let percent = |percent: u64| space.total_bytes / 100 * percent;
+    let free = 100 - u64::from(limit_percent.min(100));
+    if limit_percent >= 100 || space.free_bytes >= percent(free) {
         return Ok(());
     }
-    let mut kept = revision_images.received.subscribe();
-    revision_images.requested.notify_one();
+    let mut kept = revision_images.latest_list.subscribe();
+    revision_images.refresh_requested.notify_one();
     if timeout(MANAGER_TIMEOUT, kept.changed()).await.is_err() {
         tracing::warn!("disk is nearly full, but no manager reported which images to keep");
         return Ok(());
     }
     let kept = kept.borrow().clone();
     let needed = super::images_to_keep(data, &kept).await;
-    // A loaded archive may be the only copy of its image.
-    let needed = KeepSet { loaded: true, ..needed };
+    // Keep all images that were loaded from archives: no registry may have them, so they could not be pulled again.
+    let needed = KeepSet { keep_loaded_images: true, ..needed };
     let freed = store.reclaim_space(needed, percent((free + HEADROOM_PERCENT).min(100))).await?;
     if freed.bytes > 0 {
         tracing::info!(

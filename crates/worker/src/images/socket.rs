@@ -89,8 +89,8 @@ pub async fn execute(
             let images = store.list().await.map_err(refused)?;
             let line = |image: cluster_image::ImageSummary| {
                 let digest = image.manifest_digest.to_string();
-                let short = digest.get(..19).unwrap_or(&digest);
-                format!("{}\t{short}\t{} MiB", image.reference, image.size >> 20)
+                let short_digest = digest.get(..19).unwrap_or(&digest);
+                format!("{}\t{short_digest}\t{} MiB", image.reference, image.unpacked_bytes >> 20)
             };
             Ok(images.into_iter().map(line).collect())
         }
@@ -118,7 +118,7 @@ async fn remove(
 ) -> Result<Vec<String>, ImageSocketError> {
     let refused = |error: cluster_image::ImageError| ImageSocketError::Refused(error_chain(&error));
     let names: Result<Vec<ImageReference>, _> = images.iter().map(|name| name.parse()).collect();
-    let (names, needed) = (names.map_err(refused)?, images_in_use(data).await);
+    let (names, in_use) = (names.map_err(refused)?, images_in_use(data).await);
     let stored = store.list().await.map_err(refused)?;
     // Check all images first, so that either all or none are removed.
     for name in &names {
@@ -127,7 +127,7 @@ async fn remove(
                 "there is no image `{name}` on this node"
             )));
         };
-        if !force && needed.digests.contains(&image.manifest_digest) {
+        if !force && in_use.digests.contains(&image.manifest_digest) {
             return Err(ImageSocketError::Refused(format!(
                 "a container on this node uses `{name}`: remove its service first, or use --force"
             )));
@@ -136,7 +136,7 @@ async fn remove(
     for name in &names {
         store.remove(name).await.map_err(refused)?;
     }
-    let freed = store.prune(needed, Duration::MAX).await.map_err(refused)?;
+    let freed = store.prune(in_use, Duration::MAX).await.map_err(refused)?;
     let lines = names.iter().map(|name| format!("removed {name}"));
     Ok(lines.chain([format_freed(freed)]).collect())
 }

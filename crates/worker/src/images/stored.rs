@@ -7,7 +7,7 @@ use cluster_image::{
     Image, ImageReference, ImageStore, PullPolicy, PullProgress, RegistryCredentials,
     RegistryOptions,
 };
-use cluster_model::registry::for_repository;
+use cluster_model::registry::login_for_repository;
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::sync::watch;
@@ -17,7 +17,7 @@ use crate::node::{ImageProvider, StoreAccess};
 /// The image store, with the options and credentials for pulling from registries.
 pub struct StoredImages {
     pub store: ImageStore,
-    pub registries: RegistryOptions,
+    pub registry_options: RegistryOptions,
     pub logins: RegistryLogins,
 }
 
@@ -30,15 +30,21 @@ impl ImageProvider for StoredImages {
     ) -> Result<Image, cluster_image::ImageError> {
         let login = self.logins.for_image(reference);
         self.store
-            .ensure(reference, PullPolicy::Missing, &self.registries, login, Some(progress))
+            .ensure_image(
+                reference,
+                PullPolicy::Missing,
+                &self.registry_options,
+                login,
+                Some(progress),
+            )
             .await
     }
 
     fn store_access(&self) -> Option<StoreAccess<'_>> {
-        Some(StoreAccess { store: &self.store, registries: &self.registries })
+        Some(StoreAccess { store: &self.store, registries: &self.registry_options })
     }
 
-    fn set_logins(&self, logins: pb::Logins) {
+    fn set_registry_logins(&self, logins: pb::Logins) {
         self.logins.replace_all(logins);
     }
 }
@@ -61,7 +67,7 @@ impl RegistryLogins {
         let repository = format!("{}/{}", reference.registry(), reference.repository());
         let entries = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let logins = entries.iter().map(|(prefix, auth)| (prefix.as_str(), auth));
-        for_repository(logins, &repository).map(|(_, auth)| auth.clone())
+        login_for_repository(logins, &repository).map(|(_, auth)| auth.clone())
     }
 }
 

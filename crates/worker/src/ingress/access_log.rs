@@ -14,7 +14,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub fn stream_lines(node: &Node, request: &pb::LogRequest) -> BoxStream<'static, pb::LogLine> {
     let since = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(request.since_ms));
-    let reader = AccessLogReader::new(&node.data.ingress().join(LOG_DIR), &request.route, since);
+    let reader =
+        AccessLogReader::new(&node.data.ingress_dir().join(LOG_DIR), &request.route, since);
     let tail = request.tail.map(|tail| usize::try_from(tail).unwrap_or(usize::MAX));
     let (follow, node_id) = (request.follow, node.id.clone());
     let next = move |(mut reader, is_first): (AccessLogReader, bool)| async move {
@@ -35,6 +36,7 @@ pub fn stream_lines(node: &Node, request: &pb::LogRequest) -> BoxStream<'static,
 fn to_pb(node_id: &str, line: AccessLogLine) -> pb::LogLine {
     let since_epoch = line.time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     pb::LogLine {
+        // An access log belongs to no task, so the node ID identifies the origin of the line.
         task_id: node_id.to_owned(),
         stream: "stdout".to_owned(),
         unix_nanos: u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX),

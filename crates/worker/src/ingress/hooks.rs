@@ -1,6 +1,6 @@
-//! Relays deploy hook requests from ingress through the worker to a manager. Each request uses one connection to a Unix
-//! socket, with one JSON document in each direction, terminated by EOF. The manager verifies the key again, so ingress
-//! cannot deploy anything by itself.
+//! Relays deploy hooks, which are HTTP requests that trigger an update of a service, from ingress through the worker to
+//! a manager. Each request uses one connection to a Unix socket, with one JSON document in each direction, terminated
+//! by EOF. The manager verifies the hook's secret key again, so ingress cannot deploy anything by itself.
 
 use std::io;
 use std::path::Path;
@@ -48,7 +48,7 @@ pub(super) async fn send_request(socket: &Path, deploy: &DeployHookRequest) -> D
 /// Accepts deploy requests from ingress, and forwards them to a manager. Runs in the worker, and never returns.
 pub(super) async fn serve(
     listener: UnixListener,
-    uid: u32,
+    ingress_uid: u32,
     manager: watch::Receiver<Option<Channel>>,
 ) {
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
@@ -57,7 +57,7 @@ pub(super) async fn serve(
             sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        if !unix::is_peer_uid(&ingress, uid) {
+        if !unix::is_peer_uid(&ingress, ingress_uid) {
             continue;
         }
         let request = timeout(IO_TIMEOUT, read_json(&mut ingress, REQUEST_BYTES_MAX));

@@ -45,14 +45,14 @@ fn add_counts(
 /// Polls the ingress processes once per window and publishes the total load. Runs for as long as ingress does.
 pub(super) async fn poll_load(
     process: Arc<Companion<IngressKind>>,
-    mut autoscaled: watch::Receiver<BTreeSet<String>>,
+    mut autoscaled_services: watch::Receiver<BTreeSet<String>>,
     ingress: Arc<IngressHandle>,
 ) {
     loop {
-        let (services, start) = (autoscaled.borrow_and_update().clone(), Instant::now());
+        let (services, start) = (autoscaled_services.borrow_and_update().clone(), Instant::now());
         if services.is_empty() {
             publish_load(&ingress, BTreeMap::new());
-            if autoscaled.changed().await.is_err() {
+            if autoscaled_services.changed().await.is_err() {
                 return;
             }
             continue;
@@ -70,8 +70,8 @@ pub(super) async fn poll_load(
 }
 
 pub(super) fn publish_load(ingress: &IngressHandle, load: BTreeMap<String, u32>) {
-    if *ingress.load.borrow() != load {
-        ingress.load.send_replace(load);
+    if *ingress.in_flight_requests.borrow() != load {
+        ingress.in_flight_requests.send_replace(load);
     }
 }
 

@@ -11,7 +11,8 @@ use super::IngressUser;
 use super::routes::ProxyRules;
 use crate::companion::CompanionKind;
 
-/// Maximum number of certificates in one request, so that the process never needs much more memory than its config.
+/// Maximum number of certificates in one request. Small requests keep the peak memory of the process close to the size
+/// of its config.
 const MAX_CERTIFICATES_PER_CHANGE: usize = 500;
 
 /// Start-up settings of an ingress process. They are also passed on the command line, because the process sandboxes
@@ -64,8 +65,8 @@ pub struct ConfigChange {
     pub services: BTreeMap<String, Option<Arc<ServiceConfig>>>,
     pub certificates: BTreeMap<String, Option<Arc<Certificate>>>,
     pub rules: Option<Arc<ProxyRules>>,
-    /// Set on the last change of a full sync: the hosts of all certificates. `services` is then complete too, and all
-    /// other entries are removed.
+    /// The host names of all certificates. It is set only on the last change of a full sync, whose `services` are
+    /// complete too. The process then removes all certificates and services that are not listed.
     pub whole: Option<BTreeSet<String>>,
 }
 

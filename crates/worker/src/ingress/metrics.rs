@@ -25,6 +25,7 @@ cluster_daemon::metrics! {
 pub async fn render(run_dir: &Path) -> String {
     let mut text = Exposition::default();
     let request = async |request| companion::request::<IngressKind>(run_dir, &request).await;
+    // `UnderWay` requests the number of in-flight requests.
     if let Ok(IngressReply::Count(count)) = request(IngressRequest::UnderWay).await {
         text.add(REQUESTS, &[], count.into());
     }
@@ -40,7 +41,7 @@ pub async fn render(run_dir: &Path) -> String {
 }
 
 /// Truncates the list of routes so that it fits into one reply.
-pub(super) fn truncate(routes: Vec<RouteRequests>) -> Vec<RouteRequests> {
+pub(super) fn truncate_routes(routes: Vec<RouteRequests>) -> Vec<RouteRequests> {
     let mut bytes = 0;
     let fits = |route: &RouteRequests| {
         bytes += serde_json::to_vec(route).map_or(0, |json| json.len() + 1);
@@ -61,7 +62,7 @@ mod tests {
                 route: "a".repeat(length),
                 by_class: [1; 5],
             };
-            truncate(vec![route; MAX_ROUTES + 1])
+            truncate_routes(vec![route; MAX_ROUTES + 1])
         };
         assert_eq!(reply(20).len(), MAX_ROUTES);
         let bytes = serde_json::to_vec(&IngressReply::RouteRequests(reply(500))).unwrap().len();

@@ -23,7 +23,7 @@ impl IngressPorts {
         Self { address, listeners: [None, None] }
     }
 
-    pub fn close(&mut self) {
+    pub fn drop_listeners(&mut self) {
         self.listeners = [None, None];
     }
 
@@ -36,7 +36,7 @@ impl IngressPorts {
     }
 
     /// Returns whether the HTTP port and the HTTPS port are open.
-    pub fn open_flags(&self) -> [bool; 2] {
+    pub fn listening_ports(&self) -> [bool; 2] {
         self.listeners.each_ref().map(Option::is_some)
     }
 
@@ -51,7 +51,7 @@ impl IngressPorts {
     }
 
     /// Opens each port that is not listening. Returns a human-readable description of the failures, or an empty string.
-    pub fn open(&mut self) -> String {
+    pub fn open_missing(&mut self) -> String {
         let mut problems = Vec::new();
         for (port, listener) in PORTS.into_iter().zip(&mut self.listeners) {
             // The ingress process may have shut the socket down.

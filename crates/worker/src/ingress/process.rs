@@ -63,8 +63,8 @@ pub fn run(args: &IngressArgs) -> anyhow::Result<()> {
     let sandbox = sandbox::enter_sandbox(&settings).map_err(|error| format!("ingress: {error:#}"));
     let runtime = builder.build().context("starting the async runtime")?;
     let context = IngressContext { sockets: Mutex::new(sockets), sandbox };
-    let outcome =
-        runtime.block_on(serve::run_on::<IngressKind, IngressService>(control_socket, context));
+    let outcome = runtime
+        .block_on(serve::run_with_socket::<IngressKind, IngressService>(control_socket, context));
     runtime.shutdown_background();
     outcome
 }
@@ -79,8 +79,9 @@ struct IngressService {
     proxy: Ingress,
     /// The listening sockets, kept for handover to the next worker until this process retires.
     sockets: Mutex<Vec<(TcpListener, Scheme)>>,
-    /// A separate copy of the config, because a retired process continues to apply changes.
-    served: tokio::sync::Mutex<ServedConfig>,
+    /// The config that the proxy serves. It is separate from the companion's desired state, which is cleared on
+    /// retirement, because a retired process continues to apply changes.
+    served_config: tokio::sync::Mutex<ServedConfig>,
 }
 
 #[async_trait]
@@ -93,7 +94,7 @@ impl CompanionService<IngressKind> for IngressService {
         _inherited: Option<Vec<TcpListener>>,
     ) -> anyhow::Result<Self> {
         let options = ProxyOptions {
-            node: settings.node_name.clone(),
+            node_name: settings.node_name.clone(),
             access_log: Some(LOG_DIR.into()),
             memory: context.sandbox.clone().map_err(anyhow::Error::msg)?,
             local_tasks_address: Some(RouterConfig::default().source_address().into()),
@@ -105,7 +106,7 @@ impl CompanionService<IngressKind> for IngressService {
             sockets: Mutex::new(
                 sockets.filter_map(|(socket, scheme)| Some((socket?, scheme))).collect(),
             ),
-            served: tokio::sync::Mutex::default(),
+            served_config: tokio::sync::Mutex::default(),
         })
     }
 
@@ -115,13 +116,13 @@ impl CompanionService<IngressKind> for IngressService {
         _desired: &Mutex<ServedConfig>,
     ) -> IngressReply {
         match request {
-            IngressRequest::Change(change) => self.change(&change).await,
+            IngressRequest::Change(change) => self.apply_change(&change).await,
             IngressRequest::Load { services } => IngressReply::Load(
                 load::sample_in_flight(&services, || self.proxy.in_flight_requests()).await,
             ),
-            IngressRequest::RouteRequests => {
-                IngressReply::RouteRequests(metrics::truncate(self.proxy.route_requests()))
-            }
+            IngressRequest::RouteRequests => IngressReply::RouteRequests(metrics::truncate_routes(
+                self.proxy.request_counts_by_route(),
+            )),
             IngressRequest::UnderWay => {
                 let counts = self.proxy.in_flight_requests().into_values();
                 IngressReply::Count(counts.fold(0, u32::saturating_add))
@@ -148,8 +149,8 @@ impl CompanionService<IngressKind> for IngressService {
 }
 
 impl IngressService {
-    async fn change(&self, change: &ConfigChange) -> IngressReply {
-        let mut served = self.served.lock().await;
+    async fn apply_change(&self, change: &ConfigChange) -> IngressReply {
+        let mut served = self.served_config.lock().await;
         if change.version < served.version {
             return IngressReply::Ahead;
         }
@@ -167,7 +168,8 @@ impl IngressService {
         if let Err(error) = configured.await {
             tracing::error!(%error, "failed to apply a route change");
         }
-        // Accept connections only once the config is complete; until then the predecessor serves clients better.
+        // Accept connections only once the config is complete. Until then this process lacks routes, so the predecessor
+        // should get the connections.
         if served.is_whole && !was_complete {
             self.start_accepting();
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use cluster_ingress::{BackendProtocol, Certificate, Route, ServiceConfig, TlsMode};
 use cluster_model::ingress as model;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_wire::ingress::{ranges_from_pb, route_from_pb};
+use cluster_wire::ingress::{ip_ranges_from_pb, route_from_pb};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +38,7 @@ pub struct RoutedService {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProxyRules {
+    /// See [`cluster_ingress::ProxyConfig`] for the meaning of this field and the following ones.
     pub challenges: BTreeMap<String, String>,
     pub paused: BTreeMap<String, String>,
     pub trusted_proxies: Vec<IpNet>,
@@ -63,7 +64,7 @@ impl IngressRoutes {
             Arc::make_mut(&mut self.certificates).insert(host, certificate);
         }
         if let Some(rules) = update.rules {
-            let trusted = ranges_from_pb("trusted_proxies", &rules.trusted_proxies);
+            let trusted = ip_ranges_from_pb("trusted_proxies", &rules.trusted_proxies);
             let trusted = trusted.inspect_err(
                 |error| tracing::warn!(%error, "invalid proxy ranges; trusting no proxy"),
             );

@@ -70,7 +70,7 @@ pub(super) fn enter_sandbox(settings: &IngressSettings) -> anyhow::Result<Option
         .context("creating network and IPC namespaces")?;
     unistd::chroot(&settings.root).context("changing the root directory")?;
     unistd::chdir("/")?;
-    drop_bounding_set().context("dropping capabilities")?;
+    drop_capability_bounding_set().context("dropping capabilities")?;
     let (uid, gid) = (Uid::from_raw(settings.user.uid), Gid::from_raw(settings.user.gid));
     unistd::setgroups(&[]).context("dropping supplementary groups")?;
     unistd::setresgid(gid, gid, gid).with_context(|| format!("switching to group {gid}"))?;
@@ -79,12 +79,12 @@ pub(super) fn enter_sandbox(settings: &IngressSettings) -> anyhow::Result<Option
     prctl::set_no_new_privs()?;
     // This must follow the change of user, which resets the dumpable flag.
     memory::disable_dumps()?;
-    forbid_connecting().context("applying Landlock rules")?;
+    forbid_bind_and_connect().context("applying Landlock rules")?;
     Ok(limit)
 }
 
 #[expect(unsafe_code, reason = "there is no safe function for it")]
-fn drop_bounding_set() -> nix::Result<()> {
+fn drop_capability_bounding_set() -> nix::Result<()> {
     for capability in 0..libc::c_ulong::from(u64::BITS) {
         // SAFETY: the call takes no pointers.
         match Errno::result(unsafe { libc::prctl(libc::PR_CAPBSET_DROP, capability) }) {
@@ -96,9 +96,10 @@ fn drop_bounding_set() -> nix::Result<()> {
 }
 
 /// Forbids TCP `bind` and `connect` with Landlock, on Linux 6.7 and later. The sockets that the process receives belong
-/// to the host's and the router's network namespaces, and a TCP socket can be reconnected to another address.
+/// to the host's and the router's network namespaces. A TCP socket can be reconnected to another address, so a
+/// compromised process could otherwise use them to escape its empty network namespace.
 #[expect(unsafe_code, reason = "there is no safe function for it")]
-fn forbid_connecting() -> nix::Result<()> {
+fn forbid_bind_and_connect() -> nix::Result<()> {
     const BIND_AND_CONNECT_TCP: u64 = 0b11;
     // This is `struct landlock_ruleset_attr`: the handled file system and network access rights. No rule grants any of
     // them.

@@ -31,7 +31,7 @@ impl IngressSnapshot {
         Self { version: endpoints.version, routes, tasks }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub fn has_no_routes(&self) -> bool {
         self.routes.services.is_empty()
     }
 
@@ -56,9 +56,9 @@ impl IngressSnapshot {
             let (old, new) = (&old.certificates, &new.certificates);
             let changed = new.iter().filter(|(host, cert)| old.get(*host) != Some(cert));
             let changed = changed.map(|(host, cert)| (host.clone(), Some(cert.clone())));
-            changes = batch_certificates(version, changed.chain(removals(old, new)));
+            changes = batch_certificates(version, changed.chain(removed_entries(old, new)));
         }
-        let mut services: BTreeMap<_, _> = removals(&old.services, &new.services).collect();
+        let mut services: BTreeMap<_, _> = removed_entries(&old.services, &new.services).collect();
         for (id, routed) in &new.services {
             let tasks = self.tasks.get(id);
             if old.services.get(id) != Some(routed) || before.tasks.get(id) != tasks {
@@ -75,7 +75,7 @@ impl IngressSnapshot {
     }
 }
 
-fn removals<T, U>(
+fn removed_entries<T, U>(
     old: &BTreeMap<String, T>,
     new: &BTreeMap<String, T>,
 ) -> impl Iterator<Item = (String, Option<U>)> {

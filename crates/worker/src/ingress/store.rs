@@ -17,7 +17,8 @@ use crate::node::atomic_file;
 
 const VERSION: u32 = 1;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Each write is followed by a delay of this multiple of its duration, because 10,000 certificates take about 30 MB.
+/// Each write is followed by a delay of this multiple of its duration. This limits the disk load when the file is
+/// large: 10,000 certificates take about 30 MB.
 const THROTTLE_FACTOR: u32 = 4;
 
 #[derive(Serialize, Deserialize)]
@@ -30,7 +31,7 @@ struct RoutesFile<R> {
 pub(crate) fn load(path: &Path) -> Option<IngressRoutes> {
     let read = || {
         let Some(bytes) = atomic_file::read(path)? else { return Ok(None) };
-        let version = atomic_file::version(&bytes)?;
+        let version = atomic_file::parse_version(&bytes)?;
         ensure!(version <= VERSION, "it has version {version}; this release knows {VERSION}");
         Ok(Some(serde_json::from_slice::<RoutesFile<IngressRoutes>>(&bytes)?.routes))
     };

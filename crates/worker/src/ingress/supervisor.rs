@@ -53,12 +53,12 @@ pub(super) struct IngressSupervisor {
     /// The generation that was last read from `desired`.
     generation: u64,
     /// Whether the routes of that generation came from a manager.
-    from_manager: bool,
+    routes_from_manager: bool,
     /// Whether this worker has stopped and cleaned up ingress, and not started it since.
     is_stopped: bool,
     /// Number of consecutive exits of the process soon after its start.
     early_exits: u32,
-    hooks: Option<AbortOnDropHandle<()>>,
+    hook_server: Option<AbortOnDropHandle<()>>,
 }
 
 impl IngressSupervisor {
@@ -71,21 +71,21 @@ impl IngressSupervisor {
             node,
             stored_routes: None,
             generation: 0,
-            from_manager: false,
+            routes_from_manager: false,
             is_stopped: false,
             early_exits: 0,
-            hooks: None,
+            hook_server: None,
         }
     }
 
     pub async fn run(mut self) {
-        let path = self.node.data.routes();
+        let path = self.node.data.routes_file();
         let loaded = cluster_daemon::run_blocking(move || store::load(&path)).await;
         self.stored_routes = loaded.ok().flatten().map(Arc::new);
-        self.changed().await;
+        self.wait_for_change().await;
         loop {
             match self.next_snapshot() {
-                Some(snapshot) if !snapshot.is_empty() => {
+                Some(snapshot) if !snapshot.has_no_routes() => {
                     self.is_stopped = false;
                     if let Err(error) = self.serve(snapshot).await {
                         self.back_off(format!("{error:#}")).await;
@@ -97,12 +97,12 @@ impl IngressSupervisor {
                 // worker.
                 None => {}
             }
-            self.acknowledge();
-            self.changed().await;
+            self.acknowledge_generation();
+            self.wait_for_change().await;
         }
     }
 
-    async fn changed(&mut self) {
+    async fn wait_for_change(&mut self) {
         // The channel never closes, because `shared` owns the sender.
         let _ = self.desired.changed().await;
     }
@@ -111,10 +111,11 @@ impl IngressSupervisor {
     fn next_snapshot(&mut self) -> Option<IngressSnapshot> {
         let DesiredIngress { generation, endpoints, routes } =
             self.desired.borrow_and_update().clone();
-        (self.generation, self.from_manager) = (generation, routes.is_some());
-        // Discard the stored routes if they are outdated: an earlier release may have run since they were saved.
-        // Version 0 means that the endpoints were lost, which proves nothing about the routes.
-        if self.from_manager || (endpoints.version > 0 && !endpoints.serves_routes) {
+        (self.generation, self.routes_from_manager) = (generation, routes.is_some());
+        // Discard the stored routes if a manager has sent routes, or if the endpoint table shows that this node serves
+        // none. The file can be outdated, because an earlier release may have run since it was saved. Version 0 means
+        // that the endpoint table was lost, which proves nothing about the routes.
+        if self.routes_from_manager || (endpoints.version > 0 && !endpoints.serves_routes) {
             self.stored_routes = None;
         }
         let routes = routes.or_else(|| self.stored_routes.clone());
@@ -122,8 +123,8 @@ impl IngressSupervisor {
         Some(IngressSnapshot::new(&self.node.id, &endpoints, routes))
     }
 
-    fn acknowledge(&self) {
-        self.shared.observed.send_replace(self.generation);
+    fn acknowledge_generation(&self) {
+        self.shared.observed_generation.send_replace(self.generation);
     }
 
     fn report_error(&self, error: String) {
@@ -140,17 +141,17 @@ impl IngressSupervisor {
     /// Closes the ports, reports the error and waits until the next attempt. Updates are acknowledged immediately in
     /// the meantime.
     async fn back_off(&mut self, error: String) {
-        self.ports.close();
+        self.ports.drop_listeners();
         self.report_error(error);
         load::publish_load(&self.shared, BTreeMap::new());
         let deadline = Instant::now() + RETRY_INTERVAL;
         loop {
-            self.acknowledge();
+            self.acknowledge_generation();
             tokio::select! {
                 () = sleep_until(deadline) => return,
-                () = self.changed() => {}
+                () = self.wait_for_change() => {}
             }
-            if self.next_snapshot().is_none_or(|snapshot| snapshot.is_empty()) {
+            if self.next_snapshot().is_none_or(|snapshot| snapshot.has_no_routes()) {
                 return;
             }
         }
@@ -160,8 +161,8 @@ impl IngressSupervisor {
         if std::mem::replace(&mut self.is_stopped, true) {
             return;
         }
-        self.ports.close();
-        (self.hooks, self.early_exits) = (None, 0);
+        self.ports.drop_listeners();
+        (self.hook_server, self.early_exits) = (None, 0);
         super::stop_and_clean_up(&self.options.run_dir, &self.options.cgroup_parent).await;
         super::remove_files(&self.node.data);
         load::publish_load(&self.shared, BTreeMap::new());
@@ -178,19 +179,19 @@ impl IngressSupervisor {
         let _helper_tasks =
             [tokio::spawn(load), tokio::spawn(kill_retired_after_grace(process.clone()))]
                 .map(AbortOnDropHandle::new);
-        // Send the full state first: a process that was already running may be ahead of the disk or of a lagging
-        // manager.
+        // Send the full config first, not a delta: a process that was already running may have a newer config than the
+        // one from disk or from a lagging manager.
         let mut is_synced = false;
         let mut port_check = interval_at(started + RETRY_INTERVAL, RETRY_INTERVAL);
         port_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            self.acknowledge();
+            self.acknowledge_generation();
             tokio::select! {
                             () = process.exited() => return self.record_exit(started).await,
                             _ = port_check.tick() => {
-                                let before = self.ports.open_flags();
-                                let error = self.ports.open();
-                                if self.ports.open_flags() != before {
+                                let before = self.ports.listening_ports();
+                                let error = self.ports.open_missing();
+                                if self.ports.listening_ports() != before {
                                     return Ok(());
                                 }
                                 if started.elapsed() >= STABLE_UPTIME {
@@ -200,19 +201,19 @@ impl IngressSupervisor {
                                     self.report_error(error);
                                 }
                             }
-                            () = self.changed() => {
+                            () = self.wait_for_change() => {
                                 let Some(latest) = self.next_snapshot() else { return Ok(()) };
                                 let changes = if is_synced {
             latest.changes_since(&sent)
             } else {
             latest.full_config().into_changes()
             };
-                                is_synced = self.from_manager;
+                                is_synced = self.routes_from_manager;
                                 for change in changes {
-                                    let replies = process.apply_to_all(IngressRequest::Change(change)).await;
+                                    let replies = process.apply_and_broadcast(IngressRequest::Change(change)).await;
                                     is_synced &= !replies.iter().any(|reply| matches!(reply, IngressReply::Ahead));
                                 }
-                                if latest.is_empty() {
+                                if latest.has_no_routes() {
                                     self.drain(&process).await;
                                     return Ok(());
                                 }
@@ -230,13 +231,13 @@ impl IngressSupervisor {
         self.report_error(String::new());
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         loop {
-            self.acknowledge();
+            self.acknowledge_generation();
             tokio::select! {
                 () = process.exited() => return,
                 () = sleep_until(deadline) => return,
-                () = self.changed() => {}
+                () = self.wait_for_change() => {}
             }
-            if self.next_snapshot().is_none_or(|snapshot| !snapshot.is_empty()) {
+            if self.next_snapshot().is_none_or(|snapshot| !snapshot.has_no_routes()) {
                 return;
             }
         }
@@ -257,22 +258,22 @@ impl IngressSupervisor {
         &mut self,
         snapshot: &IngressSnapshot,
     ) -> anyhow::Result<IngressCompanion> {
-        if self.ports.open_flags() == [false; 2] {
+        if self.ports.listening_ports() == [false; 2] {
             // Take over the listeners of a process that an earlier worker started.
             self.ports
                 .adopt(companion::fetch_listeners::<IngressKind>(&self.options.run_dir).await);
         }
-        let error = self.ports.open();
-        anyhow::ensure!(self.ports.open_flags() != [false; 2], error);
+        let error = self.ports.open_missing();
+        anyhow::ensure!(self.ports.listening_ports() != [false; 2], error);
         self.prepare_root().context("preparing the ingress directory")?;
         let settings = IngressSettings {
             node: self.node.id.clone(),
             node_name: self.node.name.clone(),
             user: self.options.user,
-            root: self.node.data.ingress(),
+            root: self.node.data.ingress_dir(),
             cgroup_parent: self.options.cgroup_parent.clone(),
             memory_bytes: (description::capacity().memory_bytes / 8).max(MIN_MEMORY_BYTES),
-            listens: self.ports.open_flags(),
+            listens: self.ports.listening_ports(),
         };
         let (argument, [http, https]) = (serde_json::to_string(&settings)?, self.ports.to_stdio()?);
         let configure = move |command: &mut Command| {
@@ -293,7 +294,7 @@ impl IngressSupervisor {
 
     /// Prepares the process's root directory and the hooks socket. Ingress may write only to its log directory.
     fn prepare_root(&mut self) -> std::io::Result<()> {
-        let (root, user) = (self.node.data.ingress(), self.options.user);
+        let (root, user) = (self.node.data.ingress_dir(), self.options.user);
         let log = root.join(LOG_DIR);
         if fs::metadata(&log).is_ok_and(|log| log.uid() != user.uid) {
             // Ingress could not write to log files that belong to another user.
@@ -304,11 +305,11 @@ impl IngressSupervisor {
             chown(dir, uid, Some(user.gid))?;
             fs::set_permissions(dir, fs::Permissions::from_mode(mode))?;
         }
-        if self.hooks.is_none() {
+        if self.hook_server.is_none() {
             let listener =
                 cluster_daemon::unix::listen_for_uid(&root.join(HOOKS_SOCKET), user.uid)?;
-            let serving = hooks::serve(listener, user.uid, self.shared.manager.subscribe());
-            self.hooks = Some(AbortOnDropHandle::new(tokio::spawn(serving)));
+            let serving = hooks::serve(listener, user.uid, self.shared.manager_channel.subscribe());
+            self.hook_server = Some(AbortOnDropHandle::new(tokio::spawn(serving)));
         }
         Ok(())
     }

@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 
 /// The system user that the package creates.
 const USER_NAME: &str = "cluster-ingress";
-/// Ids to use if that user does not exist. Debian reserves them and systemd leaves them unused. They are below the ids
-/// of distroless images (65532) and `nobody`, and below all subordinate id ranges. The package requests the first id.
+/// User and group ids to use if the `USER_NAME` account does not exist. No other account should have them: Debian
+/// reserves them, systemd leaves them unused, and they are below the ids of distroless images (65532), of `nobody` and
+/// of all subordinate id ranges. The package requests the first id.
 const FALLBACK_IDS: std::ops::RangeInclusive<u32> = 65_521..=65_529;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,21 +20,22 @@ pub struct IngressUser {
 impl IngressUser {
     /// Returns the package's user, or else an id that no user or group on this host has. Blocking.
     pub fn find() -> anyhow::Result<Self> {
-        let packaged = unistd::User::from_name(USER_NAME).ok().flatten();
-        let packaged = packaged.map(|user| Self { uid: user.uid.as_raw(), gid: user.gid.as_raw() });
+        let package_user = unistd::User::from_name(USER_NAME).ok().flatten();
+        let package_user =
+            package_user.map(|user| Self { uid: user.uid.as_raw(), gid: user.gid.as_raw() });
         let is_taken = |id| {
             matches!(unistd::User::from_uid(Uid::from_raw(id)), Ok(Some(_)))
                 || matches!(Group::from_gid(Gid::from_raw(id)), Ok(Some(_)))
         };
-        Self::choose(packaged, is_taken).with_context(|| {
+        Self::choose(package_user, is_taken).with_context(|| {
             format!("ingress has no user to run as; make one with `useradd --system {USER_NAME}`")
         })
     }
 
-    fn choose(packaged: Option<Self>, is_taken: impl Fn(u32) -> bool) -> Option<Self> {
+    fn choose(package_user: Option<Self>, is_taken: impl Fn(u32) -> bool) -> Option<Self> {
         let unused =
             || { FALLBACK_IDS }.find(|id| !is_taken(*id)).map(|id| Self { uid: id, gid: id });
-        packaged.filter(|user| user.uid != 0 && user.gid != 0).or_else(unused)
+        package_user.filter(|user| user.uid != 0 && user.gid != 0).or_else(unused)
     }
 }
 

@@ -69,7 +69,7 @@ pub async fn run(
 
 fn build_query(request: &pb::LogRequest) -> Result<SearchQuery, SearchError> {
     let search = request.search.clone().unwrap_or_default();
-    let pattern = cluster_wire::search::pattern(&search);
+    let pattern = cluster_wire::search::compile_pattern(&search);
     let nanos = |ms: u64| ms.saturating_mul(NANOS_PER_MS);
     Ok(SearchQuery {
         pattern: pattern.map_err(|failure| SearchError::Failed(failure.to_string()))?,
@@ -110,7 +110,7 @@ struct MergeState {
     /// Cursors ordered by the timestamp of their next line.
     cursors: BTreeMap<(u64, TaskId), MergeCursor>,
     /// Scans that have sent their backlog and are now polled for new lines.
-    followed: Vec<TaskScan>,
+    followed_scans: Vec<TaskScan>,
 }
 
 impl LogSearch<'_> {
@@ -121,7 +121,7 @@ impl LogSearch<'_> {
         query: &Arc<SearchQuery>,
     ) -> Result<(), SearchError> {
         for pb::KeptTask { node_id, task_id } in tasks {
-            let Some(stored) = logs.store.get(node_id, task_id) else { continue };
+            let Some(stored) = logs.last_lines.get(node_id, task_id) else { continue };
             let mut selector = LineSelector::new(query);
             let select = move || {
                 selector.feed(&stored);
@@ -129,8 +129,8 @@ impl LogSearch<'_> {
                 let newest = cluster_runtime::logs::parse_records(&stored).last();
                 (selector.take_selected(), newest.map_or(0, |record| record.unix_nanos))
             };
-            let (found, kept_until) = self.run_step(select).await?;
-            self.send(task_id, found, kept_until).await?;
+            let (found, newest_record_nanos) = self.run_step(select).await?;
+            self.send(task_id, found, newest_record_nanos).await?;
         }
         Ok(())
     }
@@ -148,7 +148,7 @@ impl LogSearch<'_> {
             self.send(&cursor.scan.task.to_string(), cursor.lines, 0).await?;
         }
         merged?;
-        let mut followed = merge.followed;
+        let mut followed = merge.followed_scans;
         while !followed.is_empty() {
             tokio::time::sleep(FOLLOW_INTERVAL).await;
             for scan in std::mem::take(&mut followed) {
@@ -183,18 +183,19 @@ impl LogSearch<'_> {
                 .refill(MergeCursor { scan, lines: VecDeque::new(), has_more: true }, merge)
                 .await?;
             if bytes > MAX_MERGED_BYTES || merge.cursors.len() >= MAX_MERGED_TASKS {
-                self.drain(merge).await?;
+                self.drain_merge(merge).await?;
                 bytes = 0;
             }
         }
-        self.drain(merge).await
+        self.drain_merge(merge).await
     }
 
-    async fn drain(&mut self, merge: &mut MergeState) -> Result<(), SearchError> {
+    async fn drain_merge(&mut self, merge: &mut MergeState) -> Result<(), SearchError> {
         while let Some((_, mut cursor)) = merge.cursors.pop_first() {
             let until = merge.cursors.keys().next().map_or(u64::MAX, |(time, _)| *time);
-            let due = cursor.lines.iter().take_while(|l| l.line.unix_nanos <= until).count();
-            self.send(&cursor.scan.task.to_string(), cursor.lines.drain(..due), 0).await?;
+            let ready_count =
+                cursor.lines.iter().take_while(|l| l.line.unix_nanos <= until).count();
+            self.send(&cursor.scan.task.to_string(), cursor.lines.drain(..ready_count), 0).await?;
             self.refill(cursor, merge).await?;
         }
         Ok(())
@@ -219,7 +220,7 @@ impl LogSearch<'_> {
                         format!("gives only the last {limit} MiB of the tail of task {task}");
                     self.response.send_notice(text).await;
                 }
-                scan.selector.end_tail();
+                scan.selector.end_backlog();
                 if !merge.follow || scan.selector.is_past_end {
                     scan.selector.finish();
                 }
@@ -232,7 +233,7 @@ impl LogSearch<'_> {
                 .cursors
                 .insert((next.line.unix_nanos, task), MergeCursor { scan, lines, has_more });
         } else if merge.follow && !scan.selector.is_past_end {
-            merge.followed.push(scan);
+            merge.followed_scans.push(scan);
         }
         Ok(bytes)
     }
@@ -295,7 +296,7 @@ impl LogSearch<'_> {
         for SelectedLine { line, after_gap, .. } in found {
             let mut line =
                 pb::LogLine { after_gap, kept_until_unix_nanos, ..line_to_pb(task_id, line) };
-            // Split long lines at the same length as a plain log request does.
+            // Split long lines at the same length as a log request without a search does.
             while line.text.len() > MAX_LINE_BYTES {
                 let rest = line.text.split_off(MAX_LINE_BYTES);
                 let text = std::mem::take(&mut line.text);
@@ -311,7 +312,7 @@ impl LogSearch<'_> {
 impl TaskScan {
     fn catch_up(&mut self, files: Option<LogFiles>, since_unix_nanos: u64) -> io::Result<()> {
         match (&mut self.reader, files) {
-            (Some(reader), _) => reader.catch_up().map(drop),
+            (Some(reader), _) => reader.refresh_length().map(drop),
             (None, Some(files)) => self.reader.insert(files.open()?).seek_time(since_unix_nanos),
             (None, None) => Ok(()),
         }

@@ -58,12 +58,12 @@ pub struct LineSelector {
     /// The most recent unselected lines, which become leading context if a match follows.
     leading_context: LineQueue,
     /// Number of upcoming lines that are trailing context of the last match.
-    trailing_left: usize,
+    trailing_context_left: usize,
     /// Whether a line was omitted since the last selected line; `None` before the first match.
-    gap: Option<bool>,
+    omitted_since_selected: Option<bool>,
     selected: LineQueue,
     /// The number of final matches to return. While this is set, selected lines are held back.
-    tail: Option<usize>,
+    tail_limit: Option<usize>,
     /// Whether the tail exceeded its size limit and lost lines.
     pub is_truncated: bool,
     /// Whether a record after the end of the time range was seen, so that all later records are out of range too.
@@ -76,10 +76,10 @@ impl LineSelector {
             query: query.clone(),
             assembler: LineAssembler::new(MAX_SEARCH_LINE_BYTES),
             leading_context: LineQueue::default(),
-            trailing_left: 0,
-            gap: None,
+            trailing_context_left: 0,
+            omitted_since_selected: None,
             selected: LineQueue::default(),
-            tail: query.tail,
+            tail_limit: query.tail,
             is_truncated: false,
             is_past_end: false,
         }
@@ -104,17 +104,17 @@ impl LineSelector {
     /// Ends the input, and processes any line that has no terminating newline.
     pub fn finish(&mut self) {
         self.assembler.flush().into_iter().for_each(|line| self.process_line(line));
-        self.end_tail();
+        self.end_backlog();
     }
 
     /// Marks the end of the backlog: releases the tail, and selects every later match.
-    pub fn end_tail(&mut self) {
-        self.tail = None;
+    pub fn end_backlog(&mut self) {
+        self.tail_limit = None;
     }
 
     /// Returns whether [`Self::take_selected`] would return lines.
     pub fn has_selected(&self) -> bool {
-        self.tail.is_none() && !self.selected.lines.is_empty()
+        self.tail_limit.is_none() && !self.selected.lines.is_empty()
     }
 
     /// Returns the memory used by buffered lines.
@@ -124,23 +124,23 @@ impl LineSelector {
 
     /// Removes and returns the lines that are ready to be sent.
     pub fn take_selected(&mut self) -> VecDeque<SelectedLine> {
-        match self.tail {
+        match self.tail_limit {
             Some(_) => VecDeque::new(),
             None => std::mem::take(&mut self.selected).lines,
         }
     }
 
     fn process_line(&mut self, line: LogLine) {
-        let is_match = self.tail != Some(0) && self.query.matches(&line.text);
+        let is_match = self.tail_limit != Some(0) && self.query.matches(&line.text);
         let line = SelectedLine { line, after_gap: false, is_match };
         if is_match {
             while let Some(context) = self.leading_context.pop() {
                 self.select(context);
             }
             self.select(line);
-            self.trailing_left = self.query.lines_after;
-        } else if self.trailing_left > 0 {
-            self.trailing_left -= 1;
+            self.trailing_context_left = self.query.lines_after;
+        } else if self.trailing_context_left > 0 {
+            self.trailing_context_left -= 1;
             self.select(line);
         } else {
             self.leading_context.push(line);
@@ -148,16 +148,16 @@ impl LineSelector {
                 || self.leading_context.bytes > MAX_CONTEXT_BYTES
             {
                 self.leading_context.pop();
-                self.gap = self.gap.map(|_| true);
+                self.omitted_since_selected = self.omitted_since_selected.map(|_| true);
             }
         }
     }
 
     fn select(&mut self, mut line: SelectedLine) {
         let has_context = self.query.lines_before + self.query.lines_after > 0;
-        line.after_gap = self.gap.replace(false) == Some(true) && has_context;
+        line.after_gap = self.omitted_since_selected.replace(false) == Some(true) && has_context;
         self.selected.push(line);
-        let Some(tail) = self.tail else { return };
+        let Some(tail) = self.tail_limit else { return };
         if self.selected.matches > tail {
             self.selected.drop_first_match(self.query.lines_before);
         }

@@ -19,16 +19,21 @@ struct AddressBook {
     member: MemberRecord,
     /// Addresses from the command line. They are tried even if managers advertise others, which may be unreachable.
     configured: Vec<String>,
-    order: Vec<String>,
-    next: usize,
+    shuffled: Vec<String>,
+    next_index: usize,
     /// The address returned last. It is not returned twice in a row unless it is the only address.
-    last: String,
+    last_returned: String,
 }
 
 impl ManagerAddresses {
     pub fn new(data: DataDir, member: MemberRecord, configured: Vec<String>) -> Self {
-        let mut book =
-            AddressBook { member, configured, order: Vec::new(), next: 0, last: String::new() };
+        let mut book = AddressBook {
+            member,
+            configured,
+            shuffled: Vec::new(),
+            next_index: 0,
+            last_returned: String::new(),
+        };
         book.shuffle();
         Self { data, book: Mutex::new(book) }
     }
@@ -37,26 +42,26 @@ impl ManagerAddresses {
     pub fn next(&self) -> String {
         let mut book = lock(&self.book);
         for _ in 0..2 {
-            let index = book.next % book.order.len().max(1);
-            book.next = index + 1;
-            match book.order.get(index) {
-                Some(address) if *address == book.last && book.order.len() > 1 => {}
+            let index = book.next_index % book.shuffled.len().max(1);
+            book.next_index = index + 1;
+            match book.shuffled.get(index) {
+                Some(address) if *address == book.last_returned && book.shuffled.len() > 1 => {}
                 Some(address) => {
-                    book.last = address.clone();
+                    book.last_returned = address.clone();
                     break;
                 }
                 None => break,
             }
         }
-        book.last.clone()
+        book.last_returned.clone()
     }
 
     /// Returns a random address, for a one-off request.
     pub fn pick_random(&self) -> String {
         let book = lock(&self.book);
-        match book.order.len() {
+        match book.shuffled.len() {
             0 => String::new(),
-            count => book.order[rand::rng().random_range(0..count)].clone(),
+            count => book.shuffled[rand::rng().random_range(0..count)].clone(),
         }
     }
 
@@ -85,8 +90,8 @@ impl AddressBook {
                 order.push(configured.clone());
             }
         }
-        self.order = order;
-        self.next = 0;
+        self.shuffled = order;
+        self.next_index = 0;
     }
 }
 
@@ -98,7 +103,8 @@ mod tests {
     fn addresses_rotate_and_updates_are_saved() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::new(dir.path());
-        let member = MemberRecord { name: "w".into(), boot: 1, managers: vec!["a:1".into()] };
+        let member =
+            MemberRecord { name: "w".into(), start_count: 1, managers: vec!["a:1".into()] };
         let managers =
             ManagerAddresses::new(data.clone(), member, vec!["a:1".into(), "b:1".into()]);
         let mut seen: Vec<_> = (0..2).map(|_| managers.next()).collect();

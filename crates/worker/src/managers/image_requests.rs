@@ -17,7 +17,7 @@ use prost::Message as _;
 use tokio::sync::{Semaphore, mpsc};
 use tonic::transport::Channel;
 
-use crate::images::{RegistryLogins, images_in_use, images_to_keep, short_reason};
+use crate::images::{RegistryLogins, images_in_use, images_to_keep, short_pull_error};
 use crate::node::{Node, StoreAccess};
 
 /// Maximum number of requests handled concurrently; further requests wait.
@@ -36,12 +36,12 @@ const MAX_CONFIG_BYTES: usize = 32 << 10;
 enum RequestError {
     #[error("{}", error_chain(.0))]
     Image(#[from] cluster_image::ImageError),
-    #[error("{}", short_reason(.0))]
+    #[error("{}", short_pull_error(.0))]
     Resolve(#[source] cluster_image::ImageError),
     #[error(transparent)]
     Backup(#[from] backup::error::BackupError),
     #[error("{}", error_chain(.0))]
-    Measure(#[from] tokio::task::JoinError),
+    MeasureVolumes(#[from] tokio::task::JoinError),
     #[error("{}", .0.message())]
     Manager(#[from] tonic::Status),
     #[error("this worker has no image store")]
@@ -66,7 +66,7 @@ pub struct ImageRequests {
     scope: Scope,
     permits: Arc<Semaphore>,
     replies: mpsc::Sender<pb::ImageReply>,
-    pub finished: mpsc::Receiver<pb::ImageReply>,
+    pub finished_replies: mpsc::Receiver<pb::ImageReply>,
 }
 
 impl ImageRequests {
@@ -84,7 +84,7 @@ impl ImageRequests {
             scope,
             permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
             replies,
-            finished,
+            finished_replies: finished,
         }
     }
 
@@ -131,10 +131,12 @@ async fn handle(
             let reference: ImageReference = image.parse()?;
             let logins = RegistryLogins::default();
             logins.replace_all(request.logins.unwrap_or_default());
-            let resolving = store.resolve(&reference, registries, logins.for_image(&reference));
+            let resolving =
+                store.resolve_digest(&reference, registries, logins.for_image(&reference));
             let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, resolving).await;
-            let slow = |_| RequestError::RegistryTimeout(reference.registry().to_string());
-            reply.digest = resolved.map_err(slow)?.map_err(RequestError::Resolve)?.to_string();
+            let timeout_error = |_| RequestError::RegistryTimeout(reference.registry().to_string());
+            reply.digest =
+                resolved.map_err(timeout_error)?.map_err(RequestError::Resolve)?.to_string();
         }
         Some(Ask::List(_)) => {
             let images = store.list().await?.into_iter();
@@ -142,23 +144,23 @@ async fn handle(
                 .map(|image| control::StoredImage {
                     name: image.reference.to_string(),
                     digest: image.manifest_digest.to_string(),
-                    size_bytes: image.size,
+                    size_bytes: image.unpacked_bytes,
                 })
                 .collect();
         }
         Some(Ask::Inspect(image)) => reply.config = Some(inspect(store, &image).await?),
         Some(Ask::Remove(image)) => {
             let name: ImageReference = image.parse()?;
-            let needed = images_in_use(&node.data).await;
+            let in_use = images_in_use(&node.data).await;
             let images = store.list().await?;
             let Some(found) = images.iter().find(|entry| entry.reference == name) else {
                 return Err(RequestError::NotFound(name.to_string()));
             };
-            if needed.digests.contains(&found.manifest_digest) {
+            if in_use.digests.contains(&found.manifest_digest) {
                 return Err(RequestError::InUse(name.to_string()));
             }
             store.remove(&name).await?;
-            let freed = store.prune(needed, Duration::MAX).await?;
+            let freed = store.prune(in_use, Duration::MAX).await?;
             reply.names.push(name.to_string());
             reply.freed_bytes = freed.bytes;
         }
@@ -211,7 +213,7 @@ async fn handle(
 
 async fn inspect(store: &ImageStore, name: &str) -> Result<control::ImageConfig, RequestError> {
     let reference = name.parse::<ImageReference>()?;
-    let image = store.resolve_local(&reference).await?;
+    let image = store.find_local(&reference).await?;
     let config = image.ok_or_else(|| RequestError::NotFound(name.to_owned()))?.config.clone();
     let config = control::ImageConfig {
         has_health_check: config.healthcheck.is_some_and(|check| check.command().is_some()),

@@ -53,7 +53,7 @@ pub enum JoinError {
         #[source]
         source: ConnectError,
     },
-    #[error("{address} refused the join: {}{}", status.message(), hint(status))]
+    #[error("{address} refused the join: {}{}", status.message(), hint_suffix(status))]
     Refused { address: String, status: Box<Status> },
     #[error(
         "field `--join`: no manager could be reached at {addresses} within {timeout:?}; the last \
@@ -79,7 +79,7 @@ impl JoinError {
     }
 }
 
-fn hint(status: &Status) -> String {
+fn hint_suffix(status: &Status) -> String {
     if code_of(status) == Some(Code::NameTaken) {
         return " (give this machine another with --name NAME, or remove the node that had it: \
                 `clusterctl node rm NAME`)"
@@ -103,7 +103,7 @@ pub fn parse_token(text: &str) -> Result<JoinToken, JoinError> {
 /// means that this is the wrong data directory.
 pub fn load_identity(dir: &Path, given: Option<&JoinToken>) -> Result<Option<Identity>, JoinError> {
     let dir_name = || dir.display().to_string();
-    let identity = match Identity::load_any_age(dir) {
+    let identity = match Identity::load_ignoring_expiry(dir) {
         Ok(identity) => identity,
         Err(IdentityError::NotFound { .. }) => return Ok(None),
         Err(error) => return Err(JoinError::Identity(error)),
@@ -113,7 +113,7 @@ pub fn load_identity(dir: &Path, given: Option<&JoinToken>) -> Result<Option<Ide
         return Err(JoinError::OtherRole { dir: dir_name(), role, node_id });
     }
     if let Some(token) = given
-        && !identity.knew_ca(dir, &token.ca_digest)
+        && !identity.has_trusted_ca(dir, &token.ca_digest)
     {
         return Err(JoinError::OtherCluster { dir: dir_name(), cluster_id: identity.cluster_id });
     }

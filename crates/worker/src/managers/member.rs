@@ -45,7 +45,7 @@ pub enum MemberFileError {
 pub struct MemberRecord {
     pub name: String,
     /// Number of worker starts with this data directory, counted from 1.
-    pub boot: u64,
+    pub start_count: u64,
     pub managers: Vec<String>,
 }
 
@@ -60,22 +60,22 @@ struct MemberFile {
 impl MemberRecord {
     /// Loads the record. Returns `None` before the first join.
     pub fn load(dir: &DataDir) -> Result<Option<Self>, MemberFileError> {
-        let path = dir.member();
+        let path = dir.member_file();
         let Some(bytes) = atomic_file::read(&path)? else { return Ok(None) };
         let damaged = |source| MemberFileError::Damaged { path: path.clone(), source };
-        let found = atomic_file::version(&bytes).map_err(damaged)?;
+        let found = atomic_file::parse_version(&bytes).map_err(damaged)?;
         if !(FIRST_VERSION..=VERSION).contains(&found) {
             return Err(MemberFileError::UnknownVersion { path, found });
         }
         let stored: MemberFile = serde_json::from_slice(&bytes).map_err(damaged)?;
         let MemberFile { name, boot, managers, .. } = stored;
-        Ok(Some(Self { name, boot, managers }))
+        Ok(Some(Self { name, start_count: boot, managers }))
     }
 
     pub fn store(&self, dir: &DataDir) -> Result<(), MemberFileError> {
         let _guard = lock(&WRITE_LOCK);
-        let found =
-            atomic_file::read(&dir.member())?.and_then(|bytes| atomic_file::version(&bytes).ok());
+        let found = atomic_file::read(&dir.member_file())?
+            .and_then(|bytes| atomic_file::parse_version(&bytes).ok());
         self.store_with_version(dir, found.unwrap_or(FIRST_VERSION))
     }
 
@@ -83,11 +83,11 @@ impl MemberRecord {
         let stored = MemberFile {
             version,
             name: self.name.clone(),
-            boot: self.boot,
+            boot: self.start_count,
             managers: self.managers.clone(),
         };
         let bytes = serde_json::to_vec_pretty(&stored).map_err(MemberFileError::Encode)?;
-        Ok(atomic_file::replace(&dir.member(), &bytes)?)
+        Ok(atomic_file::replace(&dir.member_file(), &bytes)?)
     }
 
     /// Replaces the managers' addresses; returns whether they changed.
@@ -117,9 +117,10 @@ mod tests {
     fn btrfs_raises_the_version_permanently() {
         let dir = tempfile::tempdir().unwrap();
         let dir = DataDir::new(dir.path());
-        let version = || atomic_file::version(&std::fs::read(dir.member()).unwrap()).unwrap();
+        let version =
+            || atomic_file::parse_version(&std::fs::read(dir.member_file()).unwrap()).unwrap();
         let member =
-            MemberRecord { name: "worker-1".into(), boot: 3, managers: vec!["a:1".into()] };
+            MemberRecord { name: "worker-1".into(), start_count: 3, managers: vec!["a:1".into()] };
         member.store(&dir).unwrap();
         assert_eq!(version(), 1);
         raise_version_for_btrfs(&dir).unwrap();
@@ -133,13 +134,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = DataDir::new(dir.path());
         assert_eq!(MemberRecord::load(&dir).unwrap(), None);
-        let mut member = MemberRecord { name: "worker-1".into(), boot: 3, managers: vec![] };
+        let mut member = MemberRecord { name: "worker-1".into(), start_count: 3, managers: vec![] };
         assert!(member.update_managers(vec!["b:1".into(), "a:1".into(), "b:1".into()]));
         assert!(!member.update_managers(vec!["a:1".into(), "b:1".into()]));
         assert!(!member.update_managers(vec![]), "an empty list is ignored");
         member.store(&dir).unwrap();
         assert_eq!(MemberRecord::load(&dir).unwrap(), Some(member));
-        std::fs::write(dir.member(), b"{").unwrap();
+        std::fs::write(dir.member_file(), b"{").unwrap();
         let error = MemberRecord::load(&dir).unwrap_err();
         assert!(error.to_string().contains("member.json"), "{error}");
     }

@@ -2,13 +2,15 @@
 //! identity.
 //!
 //! A renewal is due when the certificate reaches a certain age, when the managers change the set of CAs, or when they
-//! require a shorter validity. A certificate is unusable if it expired while the host was off or suspended, or if the
-//! signing manager's clock was ahead. Its key still identifies the node, so a manager readmits the node (`Recover`)
-//! with its id and its containers. A new certificate that is not currently valid is rejected.
+//! require a shorter validity.
+//!
+//! A certificate is unusable if it expired while the host was off or suspended, or if the signing manager's clock was
+//! ahead. Its key still identifies the node, so a manager readmits the node (`Recover`), which keeps its id and its
+//! containers. A new certificate that is not currently valid is rejected.
 //!
 //! A certificate must be valid by both the managers' clock and the local clock, which may lag by more than the
-//! certificate's lifetime. The managers' time, as received in a session, is therefore checked too. Until it has been
-//! received, a manager's refusal of the certificate is trusted.
+//! certificate's lifetime. The managers' time, as received in a session, is therefore checked too. Before any session
+//! has delivered that time, the node relies on a manager's refusal of the certificate to learn that it is invalid.
 
 mod rpc;
 
@@ -54,8 +56,8 @@ fn next_action(
     is_compliant: bool,
 ) -> RenewalAction {
     let ClockReadings { local, manager } = clocks;
-    // The certificate expires first by the clock that is ahead. If that is the local clock, it had the same skew when
-    // the certificate was issued, so `not_before` is shifted by the skew.
+    // The clock that is ahead decides when the certificate expires. If the local clock is ahead, it was ahead by the
+    // same skew when the certificate was issued, so `not_before` is shifted by the skew to convert it to local time.
     let (now, skew) = (local.max(manager), local.saturating_sub(manager));
     let due = renew_at(leaf.not_before.saturating_add(skew), leaf.not_after, jitter);
     if !(leaf.is_valid_at(local) && leaf.is_valid_at(manager)) {
@@ -75,8 +77,8 @@ fn meets_requirements(
     required: Option<&CertificateRequirements>,
 ) -> bool {
     required.is_none_or(|required| {
-        identity.ca_pem == required.cas
-            && identity.is_issued_by(&required.cas)
+        identity.ca_pem == required.ca_bundle
+            && identity.is_issued_by(&required.ca_bundle)
             && leaf.expires_within(required.cert_validity_s, now)
     })
 }
@@ -92,7 +94,7 @@ pub async fn run(
     let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
     let mut failures = 0u32;
     // The CAs that were last confirmed to the managers during a CA rotation.
-    let mut confirmed: Option<Vec<CaDigest>> = None;
+    let mut confirmed_cas: Option<Vec<CaDigest>> = None;
     // The signer's time, taken from the newest certificate. The time received in a session may be stale and wrong.
     let mut signer_clock: Option<ManagerClock> = None;
     let mut just_renewed = false;
@@ -117,11 +119,11 @@ pub async fn run(
         }
         let trusted = identity.ca_digests();
         let must_confirm =
-            is_compliant && state.requirements.is_some_and(|required| required.confirm);
+            is_compliant && state.requirements.is_some_and(|required| required.needs_confirmation);
         let result = match next {
-            RenewalAction::Wait(_) if must_confirm && confirmed.as_ref() != Some(&trusted) => {
+            RenewalAction::Wait(_) if must_confirm && confirmed_cas.as_ref() != Some(&trusted) => {
                 let sent = rpc::confirm_trust(&tls, &managers).await;
-                sent.map(|()| confirmed = Some(trusted))
+                sent.map(|()| confirmed_cas = Some(trusted))
             }
             RenewalAction::Wait(seconds) => {
                 backoff.reset();

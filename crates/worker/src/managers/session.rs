@@ -13,10 +13,12 @@
 //! cluster ends the loop.
 //!
 //! *Slow managers*: reconnecting workers make a slow manager slower, so timeouts that prove too short are doubled until
-//! a session lasts 30 s. For the same reason a manager listens only after it has loaded its state, initialises 64
-//! sessions at a time, and without a leader disconnects its workers in small groups. Longer timeouts for all sessions
-//! would restart tasks whenever a manager really fails. Heartbeat replies cannot serve as a liveness signal, because
-//! they are withheld while there is no leader.
+//! a session lasts 30 s. Managers limit reconnections for the same reason: a manager listens only after it has loaded
+//! its state, initialises 64 sessions at a time, and without a leader disconnects its workers in small groups.
+//!
+//! The timeouts cannot simply be longer for all sessions: when a manager really fails, its workers would reconnect too
+//! late and their tasks would be restarted. Heartbeat replies cannot replace pings as a liveness signal, because they
+//! are withheld while there is no leader.
 //!
 //! By default a ping is sent after 1.1 s without traffic and times out after 0.6 s, so that another manager is reached
 //! within the lease. Doubling has a cost: a second failure within 30 s is detected after 2.3 s instead of 1.7 s, and
@@ -72,9 +74,11 @@ const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The ping interval and timeout together bound the time to detect a failed manager. No ping is sent while heartbeats
-/// are acknowledged once a second. With a one-second timeout, the workers of a manager that lost power would reach
-/// another manager 2.1 s after its last message. Their leases may expire after 2.0 s, because the last heartbeat may
-/// not have reached the leader.
+/// are acknowledged once a second.
+///
+/// A one-second `PING_TIMEOUT` would be too long. The workers of a manager that lost power would reach another manager
+/// 2.1 s after its last message, but their leases may expire after 2.0 s, because the last heartbeat may not have
+/// reached the leader.
 const PING_INTERVAL: Duration = Duration::from_millis(1100);
 const PING_TIMEOUT: Duration = Duration::from_millis(600);
 /// How long to wait for containers to stop after the node was removed.
@@ -100,16 +104,16 @@ pub struct WorkerAgent {
     pub stats: StatsCollector,
     pub tls: TlsIdentity,
     pub trust: TrustTracker,
-    pub scraping: MetricsEndpoint,
+    pub metrics_endpoint: MetricsEndpoint,
     pub managers: Arc<ManagerAddresses>,
     pub description: NodeDescription,
-    pub table: AssignmentTable,
+    pub assignments: AssignmentTable,
     pub tasks: TaskSupervisors,
     pub endpoints: Arc<EndpointReconciler>,
     pub scope: Scope,
     pub exec_pool: Arc<exec::ExecPool>,
     /// When the current session last received a message, or when it started.
-    pub last_received: Instant,
+    pub last_message_at: Instant,
 }
 
 impl WorkerAgent {
@@ -122,24 +126,24 @@ impl WorkerAgent {
             self.watchdog.reset();
             let address = self.managers.next();
             let start = Instant::now();
-            self.last_received = start;
+            self.last_message_at = start;
             let end = self.run_session(&address, timeouts, &mut failures).await;
-            self.endpoints.ingress.manager.send_replace(None);
+            self.endpoints.ingress.manager_channel.send_replace(None);
             let was_connected = self.supervision.session.borrow().connected;
             self.supervision.session.send_modify(|session| {
                 session.connected = false;
                 session.assignments_applied = false;
             });
-            if let SessionEnd::Status(status) = &end
+            if let SessionEnd::RpcFailed(status) = &end
                 && code_of(status) == Some(Code::Removed)
             {
-                self.leave().await;
+                self.stop_all_tasks().await;
                 return Err(NodeRemovedError);
             }
-            if matches!(end, SessionEnd::Connect(ConnectError::RejectedValidity { .. })) {
-                self.trust.record_refusal();
+            if matches!(end, SessionEnd::Connect(ConnectError::LocalCertDatesRejected { .. })) {
+                self.trust.record_certificate_refusal();
             }
-            let timed_out = end.is_timeout(self.last_received.elapsed());
+            let timed_out = end.is_timeout(self.last_message_at.elapsed());
             if matches!(end, SessionEnd::DescriptionChanged) {
                 continue;
             }
@@ -154,7 +158,7 @@ impl WorkerAgent {
     }
 
     /// Stops all tasks of a node that was removed.
-    async fn leave(&mut self) {
+    async fn stop_all_tasks(&mut self) {
         tracing::warn!("this node was removed from the cluster; stopping its containers");
         self.tasks.apply_assignments(&AssignmentTable::default()).await;
         let start = Instant::now();
@@ -176,7 +180,7 @@ impl WorkerAgent {
             keep_alive_timeout: timeouts.scale(PING_TIMEOUT) * test_slowdown(),
             ..Default::default()
         };
-        let tls = TlsClient::manager(&self.tls);
+        let tls = TlsClient::for_any_manager(&self.tls);
         let channel = match connect(address, &tls, &options).await {
             Ok(channel) => channel,
             Err(error) => return SessionEnd::Connect(error),
@@ -191,11 +195,11 @@ impl WorkerAgent {
         let hello = pb::Hello {
             description,
             // The digest lets the manager skip assignments that this node already has.
-            held: self.table.digest(),
+            held: self.assignments.digest(),
             knows_image_requests,
             understands: ClusterVersion::CURRENT.into(),
             knows_exec: true,
-            metrics_port: self.scraping.configured_port.map(u32::from),
+            metrics_port: self.metrics_endpoint.configured_port.map(u32::from),
             mtu: self.node.drivers.network.mtu(),
             volume_room_bytes: image_files::capacity(&self.node.data.volumes()).unwrap_or(0),
             lacks_btrfs: !self.node.drivers.file_systems.supports_btrfs(),
@@ -218,7 +222,7 @@ impl WorkerAgent {
         };
         tracing::info!(address, attempts = *failures, "session open");
         *failures = 0;
-        self.endpoints.ingress.manager.send_replace(Some(channel.clone()));
+        self.endpoints.ingress.manager_channel.send_replace(Some(channel.clone()));
         let manager = SessionManager { address: address.to_owned(), tls: tls.clone() };
         self.supervision.manager.send_replace(Some(manager));
         let scope = self.scope.child("session");

@@ -19,10 +19,10 @@ const SKEW_WARNING_S: u64 = 60;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateRequirements {
     /// The trusted CAs as a PEM bundle, with the signing CA first.
-    pub cas: String,
+    pub ca_bundle: String,
     pub cert_validity_s: u64,
     /// Whether a CA rotation is waiting for this node's confirmation.
-    pub confirm: bool,
+    pub needs_confirmation: bool,
 }
 
 /// The managers' wall clock, as reported by one manager. Values are ordered by the time at which they were received.
@@ -58,12 +58,12 @@ pub struct TrustTracker {
     tls: TlsIdentity,
     balancers: Arc<dyn LoadBalancers>,
     state: watch::Sender<TrustState>,
-    removed: HashSet<String>,
+    removed_nodes: HashSet<String>,
 }
 
 impl TrustTracker {
     pub fn new(tls: TlsIdentity, balancers: Arc<dyn LoadBalancers>) -> Self {
-        Self { tls, balancers, state: watch::Sender::default(), removed: HashSet::new() }
+        Self { tls, balancers, state: watch::Sender::default(), removed_nodes: HashSet::new() }
     }
 
     /// Returns a receiver for the latest settings.
@@ -85,7 +85,7 @@ impl TrustTracker {
     }
 
     /// Records that a manager refused this node's certificate as expired or not yet valid.
-    pub fn record_refusal(&self) {
+    pub fn record_certificate_refusal(&self) {
         let refused = Some(self.tls.leaf().not_after);
         self.state.send_if_modified(|state| {
             std::mem::replace(&mut state.refused_not_after, refused) != refused
@@ -95,15 +95,19 @@ impl TrustTracker {
     pub async fn apply(&mut self, message: pb::Trust) {
         let removed: HashSet<String> = message.revoked.into_iter().collect();
         self.tls.set_denied_nodes(removed.clone());
-        for node in removed.difference(&self.removed) {
+        for node in removed.difference(&self.removed_nodes) {
             tracing::info!(node_id = node, "a node was removed; closing its connections");
         }
-        if removed != self.removed {
+        if removed != self.removed_nodes {
             self.balancers.remove_nodes(&removed).await;
         }
-        self.removed = removed;
+        self.removed_nodes = removed;
         let pb::Trust { cas, cert_validity_s, confirm, .. } = message;
-        let requirements = Some(CertificateRequirements { cas, cert_validity_s, confirm });
+        let requirements = Some(CertificateRequirements {
+            ca_bundle: cas,
+            cert_validity_s,
+            needs_confirmation: confirm,
+        });
         self.state.send_modify(|state| state.requirements = requirements);
     }
 }

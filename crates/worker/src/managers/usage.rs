@@ -14,7 +14,8 @@ use tokio::time::Instant;
 
 use crate::stats::{IoBytes, ResourceUsage, StatsCollector, TaskUsage};
 
-/// A new watch starts with the latest sample if that is at most this old; otherwise the collector samples immediately.
+/// When a client starts watching, the latest sample is sent if it is at most this old; otherwise the collector samples
+/// immediately.
 const MAX_SAMPLE_AGE_MS: u64 = 2000;
 const MAX_WATCH_DURATION: Duration = Duration::from_secs(60);
 
@@ -22,7 +23,7 @@ pub struct UsageReporter {
     collector: StatsCollector,
     tls: TlsIdentity,
     samples: watch::Receiver<Arc<ResourceUsage>>,
-    by_task_until: Instant,
+    report_tasks_until: Instant,
 }
 
 impl UsageReporter {
@@ -34,16 +35,16 @@ impl UsageReporter {
             collector: collector.clone(),
             tls: tls.clone(),
             samples,
-            by_task_until: Instant::now(),
+            report_tasks_until: Instant::now(),
         }
     }
 
     pub fn watch(&mut self, watch: pb::WatchUsage) {
         let duration = Duration::from_millis(watch.for_ms.into()).min(MAX_WATCH_DURATION);
         if watch.by_task {
-            self.by_task_until = Instant::now() + duration;
+            self.report_tasks_until = Instant::now() + duration;
         }
-        self.collector.watch_for(duration);
+        self.collector.sample_faster_for(duration);
         if age_ms(&self.samples.borrow()) <= MAX_SAMPLE_AGE_MS {
             self.samples.mark_changed();
         }
@@ -55,8 +56,11 @@ impl UsageReporter {
             let usage = self.samples.borrow_and_update().clone();
             if usage.at_ms > 0 {
                 return pb::Usage {
-                    overdue_certificate_not_after: self.tls.leaf().expiry_if_overdue(now_unix()),
-                    ..usage_to_pb(&usage, Instant::now() < self.by_task_until)
+                    overdue_certificate_not_after: self
+                        .tls
+                        .leaf()
+                        .expiry_if_renewal_overdue(now_unix()),
+                    ..usage_to_pb(&usage, Instant::now() < self.report_tasks_until)
                 };
             }
         }
@@ -85,7 +89,7 @@ fn usage_to_pb(usage: &ResourceUsage, by_task: bool) -> pb::Usage {
     let cpu = (node.cpu_cores, Some(node.cpus.into()));
     let disk = DiskSpace { free_bytes: node.disk_free_bytes, size_bytes: node.disk_total_bytes };
     // A total of 0 means that the value could not be read.
-    let machine = in_use(cpu, (node.memory_bytes, Some(node.memory_total_bytes)), &node.io);
+    let machine = in_use_to_pb(cpu, (node.memory_bytes, Some(node.memory_total_bytes)), &node.io);
     pb::Usage {
         age_ms: age_ms(usage),
         machine: (node.memory_total_bytes > 0).then_some(machine),
@@ -101,12 +105,12 @@ fn task_in_use(task: &TaskUsage) -> InUse {
     let memory = (task.memory_bytes, task.memory_limit_bytes);
     InUse {
         oom_kills_last_hour: task.oom_kills_last_hour,
-        ..in_use((task.cpu_cores, task.cpu_limit_cores), memory, &task.io)
+        ..in_use_to_pb((task.cpu_cores, task.cpu_limit_cores), memory, &task.io)
     }
 }
 
 /// Builds an [`InUse`] message. `cpu` and `memory` are pairs of usage and limit.
-fn in_use(cpu: (f64, Option<f64>), memory: (u64, Option<u64>), io: &IoBytes) -> InUse {
+fn in_use_to_pb(cpu: (f64, Option<f64>), memory: (u64, Option<u64>), io: &IoBytes) -> InUse {
     let permille = |used: f64, limit: Option<f64>| {
         limit.filter(|limit| *limit > 0.0).map(|limit| (used / limit * 1000.0).round() as u32)
     };

@@ -12,7 +12,8 @@ use super::{NetworkService, NetworkTable};
 
 /// Maximum number of entries, each for one stack in one network.
 const MAX_ENTRIES: usize = 256;
-/// Maximum number of names in an entry. It keeps the jobs of a schedule from evicting the names of other stacks.
+/// Maximum number of names in an entry. The limit is per entry, so that a stack that removes many services, such as the
+/// jobs of a schedule, evicts only its own names.
 const MAX_NAMES: usize = 256;
 
 /// The names that removed services of one stack had in one network.
@@ -30,7 +31,7 @@ pub struct RemovedServices {
 pub fn remember_removed(newer: &mut Arc<NetworkTable>, older: &NetworkTable) -> bool {
     let mut removed = older.removed.clone();
     for entry in &newer.removed {
-        record(&mut removed, entry.clone());
+        merge_entry(&mut removed, entry.clone());
     }
     for (id, service) in &older.services {
         // `application` is the name of the service's stack.
@@ -44,11 +45,12 @@ pub fn remember_removed(newer: &mut Arc<NetworkTable>, older: &NetworkTable) -> 
             let mut names = service_names(service, stack);
             names.extend(membership.aliases.iter().cloned());
             let (stack, network) = (stack.clone(), network.name.clone());
-            record(&mut removed, RemovedServices { stack, network, names });
+            merge_entry(&mut removed, RemovedServices { stack, network, names });
         }
     }
     while removed.len() > MAX_ENTRIES {
-        // Most stacks have a network of their own, which is removed with them and has no other clients.
+        // Evict entries of deleted networks first: no client is left there to query the names. Most stacks have a
+        // network of their own, which is deleted with the stack.
         let is_orphan = |entry: &RemovedServices| {
             newer.networks.values().all(|network| network.name != entry.network)
         };
@@ -69,7 +71,7 @@ fn service_names(service: &NetworkService, stack: &str) -> Vec<String> {
 }
 
 /// Merges `new` with the entry for its stack and network, and moves that entry to the end.
-fn record(removed: &mut Vec<RemovedServices>, new: RemovedServices) {
+fn merge_entry(removed: &mut Vec<RemovedServices>, new: RemovedServices) {
     let existing = removed.iter().position(|e| e.stack == new.stack && e.network == new.network);
     let mut names = existing.map(|index| removed.remove(index).names).unwrap_or_default();
     for name in new.names {

@@ -37,10 +37,10 @@ impl NetworkDriver for BridgeNetwork {
     }
 
     async fn closed_ports(&self, id: &str, ports: &[u16]) -> io::Result<Vec<UnreachablePort>> {
-        Ok(closed_ports(self.0.listeners(id).await?.as_ref(), ports))
+        Ok(closed_ports(self.0.listening_ports(id).await?.as_ref(), ports))
     }
 
-    fn namespace(&self, id: &str) -> Option<PathBuf> {
+    fn netns_path(&self, id: &str) -> Option<PathBuf> {
         self.0.attachment(id).map(|attachment| attachment.netns)
     }
 
@@ -68,7 +68,7 @@ pub(super) fn closed_ports(
     listeners: Option<&ListeningPorts>,
     ports: &[u16],
 ) -> Vec<UnreachablePort> {
-    listeners.map_or_else(Vec::new, |listeners| listeners.unreachable(ports))
+    listeners.map_or_else(Vec::new, |listeners| listeners.find_unreachable(ports))
 }
 
 /// Load balancers backed by a routing mesh that runs in this process.
@@ -80,17 +80,17 @@ impl LoadBalancers for InProcessMesh {
         self.0.apply(endpoints).await
     }
 
-    async fn set_local(&self, task: &str, ip: Ipv4Addr, default_port: u16) {
-        self.0.set_local(task, ip);
+    async fn register_local_task(&self, task: &str, ip: Ipv4Addr, default_port: u16) {
+        self.0.register_container(task, ip);
         self.0.set_default_port(task, default_port);
     }
 
-    async fn remove_local(&self, task: &str) {
-        self.0.remove_local(task);
+    async fn unregister_local_task(&self, task: &str) {
+        self.0.unregister_container(task);
     }
 
     async fn unanswered_connections(&self, task: &str) -> usize {
-        self.0.unanswered_count(task)
+        self.0.unanswered_connections(task)
     }
 
     async fn open_host_ports(
@@ -110,11 +110,11 @@ impl LoadBalancers for InProcessMesh {
         nodes.iter().for_each(|node| self.0.abort_node_connections(node));
     }
 
-    async fn drained(&self, task: &str) {
+    async fn wait_drained(&self, task: &str) {
         self.0.wait_drained(task).await;
     }
 
-    async fn requests_drained(&self, task: &str) {
+    async fn wait_requests_drained(&self, task: &str) {
         self.0.wait_requests_drained(task).await;
     }
 }

@@ -46,7 +46,7 @@ pub(crate) fn replace_unsynced(path: &Path, bytes: &[u8]) -> Result<(), FileErro
 }
 
 /// Parses only the `version` field of a JSON file, because a newer release may have changed the other fields.
-pub(crate) fn version(json: &[u8]) -> Result<u32, serde_json::Error> {
+pub(crate) fn parse_version(json: &[u8]) -> Result<u32, serde_json::Error> {
     #[derive(serde::Deserialize)]
     struct VersionHeader {
         version: u32,

@@ -61,7 +61,7 @@ impl DataDir {
         self.root.join("worker.sock")
     }
 
-    pub fn member(&self) -> PathBuf {
+    pub fn member_file(&self) -> PathBuf {
         self.root.join("member.json")
     }
 
@@ -70,7 +70,7 @@ impl DataDir {
         self.root.join("joining.pem")
     }
 
-    pub fn wireguard(&self) -> PathBuf {
+    pub fn wireguard_key_file(&self) -> PathBuf {
         self.root.join("wireguard.json")
     }
 
@@ -78,7 +78,7 @@ impl DataDir {
         self.root.join("assignments")
     }
 
-    pub fn contact(&self) -> PathBuf {
+    pub fn last_contact_file(&self) -> PathBuf {
         self.root.join("contact")
     }
 
@@ -86,15 +86,15 @@ impl DataDir {
         self.root.join("endpoints")
     }
 
-    pub fn routes(&self) -> PathBuf {
+    pub fn routes_file(&self) -> PathBuf {
         self.root.join("ingress.json")
     }
 
-    pub fn scraping(&self) -> PathBuf {
+    pub fn metrics_tokens_file(&self) -> PathBuf {
         self.root.join("scraping.json")
     }
 
-    pub fn ingress(&self) -> PathBuf {
+    pub fn ingress_dir(&self) -> PathBuf {
         self.root.join("ingress")
     }
 
@@ -106,12 +106,12 @@ impl DataDir {
         self.root.join("containers")
     }
 
-    pub fn tasks(&self) -> PathBuf {
+    pub fn tasks_dir(&self) -> PathBuf {
         self.root.join("tasks")
     }
 
-    pub fn task(&self, task: TaskId) -> PathBuf {
-        self.tasks().join(task.to_string())
+    pub fn task_dir(&self, task: TaskId) -> PathBuf {
+        self.tasks_dir().join(task.to_string())
     }
 
     /// Directory with a task's secrets and configs, until its container exits.
@@ -130,14 +130,14 @@ impl DataDir {
 
     /// Path of the marker file that exists if the task's container was stopped by a host shutdown.
     pub fn halted_marker(&self, task: &str) -> PathBuf {
-        self.tasks().join(task).join("halted")
+        self.tasks_dir().join(task).join("halted")
     }
 
     pub fn volumes(&self) -> VolumeDirs {
         VolumeDirs::new(&self.root, &self.run_dir)
     }
 
-    pub fn log_targets(&self) -> PathBuf {
+    pub fn log_targets_dir(&self) -> PathBuf {
         self.root.join("log-targets")
     }
 }

@@ -32,7 +32,7 @@ fn parse_mem_total(meminfo: &str) -> Option<u64> {
 /// Maximum number of device names in a label value. The names are informational; constraints match on the device kind.
 const MAX_DEVICES_PER_LABEL: usize = 16;
 
-/// How often the vendors' CDI files are read.
+/// How often the Container Device Interface (CDI) files, in which vendors describe devices such as GPUs, are read.
 const DEVICE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Returns node labels for the devices in the host's CDI files, such as `cdi.nvidia.com.gpu=0,1,all`, for use in
@@ -49,7 +49,7 @@ pub fn device_labels(dirs: &[PathBuf]) -> BTreeMap<String, String> {
 /// Keeps the node's device labels up to date. Vendor services can write their CDI files at any time, and after a boot
 /// they often do so after the worker has started. `static_labels` are always included.
 pub async fn watch_devices(
-    advertised: watch::Sender<BTreeMap<String, String>>,
+    advertised_labels: watch::Sender<BTreeMap<String, String>>,
     dirs: Vec<PathBuf>,
     static_labels: BTreeMap<String, String>,
 ) {
@@ -61,7 +61,7 @@ pub async fn watch_devices(
         // A file may be partially written, so a result counts only if two consecutive scans agree.
         if let Some(devices) = scanned.clone().filter(|_| scanned == previous) {
             let labels: BTreeMap<_, _> = devices.into_iter().chain(static_labels.clone()).collect();
-            advertised.send_if_modified(|current| {
+            advertised_labels.send_if_modified(|current| {
                 let is_new = *current != labels;
                 *current = labels;
                 is_new

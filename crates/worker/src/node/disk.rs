@@ -93,7 +93,7 @@ mod tests {
         assert!(space(99 * MIB, 1 << 40).is_low(false));
         assert!(space(150 * MIB, 1 << 40).is_low(true));
         assert!(!space(200 * MIB, 1 << 40).is_low(true));
-        // The disks of a lab cluster are small.
+        // On a small disk, the threshold is 1% of its size.
         assert!(!space(6 * MIB, 512 * MIB).is_low(false));
         assert!(space(5 * MIB, 512 * MIB).is_low(false));
         assert!(DiskSpace { has_free_inodes: false, ..space(1 << 40, 1 << 40) }.is_low(false));

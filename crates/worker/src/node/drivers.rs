@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use cluster_image::{Image, ImageReference, ImageStore, PullProgress, RegistryOptions};
 use cluster_model::node::NodeEncryption;
 use cluster_model::spec::ContainerOptions;
-use cluster_network::dns::{DnsDirectory, NameCheckResult};
+use cluster_network::dns::{ConnectivityReport, DnsDirectory};
 use cluster_network::mesh::{HostPort, HostPortError};
 use cluster_network::router::{PrivateKey, RouteSnapshot};
 use cluster_network::{ContainerDialer, Endpoints, UnreachablePort};
@@ -39,7 +39,7 @@ pub trait ImageProvider: Send + Sync {
     }
 
     /// Sets the registry credentials for future pulls.
-    fn set_logins(&self, _logins: Logins) {}
+    fn set_registry_logins(&self, _logins: Logins) {}
 }
 
 /// A worker's image store, with the options for reaching registries.
@@ -135,7 +135,7 @@ pub trait NetworkDriver: Send + Sync {
         ContainerDialer::default().connect_probe(address).await
     }
     /// Returns the file that pins the network namespace of an attached container.
-    fn namespace(&self, _id: &str) -> Option<PathBuf> {
+    fn netns_path(&self, _id: &str) -> Option<PathBuf> {
         None
     }
     /// Resolves a name from inside a local container and tests connectivity. Without a port, only reachability is
@@ -145,7 +145,7 @@ pub trait NetworkDriver: Send + Sync {
         _id: &str,
         _name: &str,
         _port: Option<u16>,
-    ) -> Result<NameCheckResult, NetworkError> {
+    ) -> Result<ConnectivityReport, NetworkError> {
         Err(NetworkError("it is in no network of the cluster".to_owned()))
     }
     /// Returns the routes by which packets leave local containers.
@@ -172,10 +172,11 @@ pub trait LoadBalancers: Send + Sync {
     /// Applies the endpoints, and returns the version that is in effect afterwards.
     async fn apply(&self, endpoints: Arc<Endpoints>) -> u64;
     /// Registers the address of a local task's container. Routes without a port are forwarded to `default_port`.
-    async fn set_local(&self, task: &str, ip: Ipv4Addr, default_port: u16);
-    async fn remove_local(&self, task: &str);
-    /// Unregisters all other local tasks, whose containers may have exited while no worker was running.
-    async fn retain_local(&self, _tasks: &HashSet<String>) {}
+    async fn register_local_task(&self, task: &str, ip: Ipv4Addr, default_port: u16);
+    async fn unregister_local_task(&self, task: &str);
+    /// Unregisters the local tasks that are not in `tasks`. Their containers may have exited while no worker was
+    /// running.
+    async fn retain_local_tasks(&self, _tasks: &HashSet<String>) {}
     /// Returns the number of connections that the task's container closed without responding to a request.
     async fn unanswered_connections(&self, _task: &str) -> usize {
         0
@@ -191,10 +192,10 @@ pub trait LoadBalancers: Send + Sync {
     /// Closes the task's host ports. No new connections are accepted once this returns; open connections continue.
     async fn close_host_ports(&self, task: &str);
     /// Resolves when this node has no open connection to the task, which may never happen.
-    async fn drained(&self, task: &str);
+    async fn wait_drained(&self, task: &str);
     /// Resolves when no ingress has an in-flight request to the task, which was removed from the endpoints. This may
     /// never happen.
-    async fn requests_drained(&self, _task: &str) {}
+    async fn wait_requests_drained(&self, _task: &str) {}
     /// Closes all connections to nodes that were removed from the cluster. Nodes from earlier calls stay removed.
     async fn remove_nodes(&self, _nodes: &HashSet<String>) {}
 }
@@ -203,7 +204,7 @@ pub trait LoadBalancers: Send + Sync {
 #[async_trait]
 pub trait ContainerDns: Send + Sync {
     /// Replaces the names that the resolver serves.
-    async fn set_directory(&self, directory: DnsDirectory);
+    async fn set_records(&self, directory: DnsDirectory);
 }
 
 /// The implementations through which the worker uses the host.

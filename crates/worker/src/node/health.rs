@@ -70,10 +70,10 @@ impl NodeHealth {
     pub fn unhealthy_reason(&self) -> Option<String> {
         let save_error = lock(&self.save_error).clone();
         let disk = || lock(&self.disk_error).clone();
-        save_error.or_else(disk).or_else(|| self.hung_call())
+        save_error.or_else(disk).or_else(|| self.hung_call_reason())
     }
 
-    fn hung_call(&self) -> Option<String> {
+    fn hung_call_reason(&self) -> Option<String> {
         let calls = lock(&self.calls);
         // Ids increase monotonically, so the first entry is the oldest call.
         let (since, operation) = calls.running.values().next()?;

@@ -13,7 +13,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Returns the notices with an up-to-date panic notice. It comes first, because managers keep only the first few.
 pub fn refresh_panic_notice(mut notices: Vec<String>) -> Vec<String> {
     NoticeKind::Panic.remove(&mut notices);
-    notices.splice(..0, panics::recent().map(|panic| NoticeKind::Panic.notice(&panic.to_string())));
+    notices.splice(
+        ..0,
+        panics::first_recent_panic().map(|panic| NoticeKind::Panic.notice(&panic.to_string())),
+    );
     notices
 }
 

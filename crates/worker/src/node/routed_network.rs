@@ -18,7 +18,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use cluster_daemon::{error_chain, lock};
 use cluster_model::node::NodeEncryption;
-use cluster_network::dns::{self, NameCheckResult};
+use cluster_network::dns::{self, ConnectivityReport};
 use cluster_network::router::{self, PrivateKey, RouteSnapshot, UnconnectedTasks};
 use cluster_network::{ContainerDialer, ListeningPorts, Router, Subnet, UnreachablePort};
 use tokio::net::TcpStream;
@@ -30,7 +30,7 @@ use super::{
     NetworkError,
 };
 use crate::networks::NetworkTable;
-use desired_state::{dns_directory, router_state};
+use desired_state::{dns_records, router_state};
 
 /// How long to wait for a task's address block, which managers send in a different message than the task.
 const ADDRESS_BLOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,7 +43,7 @@ const DETACH_DELAY: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct LocalNodeConfig {
     pub node: String,
-    pub underlay: IpAddr,
+    pub underlay_address: IpAddr,
     pub mtu: u32,
     /// If `None`, no task of an encrypted network is placed on this node.
     pub encryption: Option<NodeEncryption>,
@@ -57,7 +57,7 @@ struct RoutedNetworkInner {
     bridge: BridgeNetwork,
     router: Router,
     dns: Arc<dyn ContainerDns>,
-    containers: ContainerDialer,
+    dialer: ContainerDialer,
     /// The directory in which the tasks' network namespaces are pinned.
     netns_dir: PathBuf,
     table: watch::Sender<Arc<NetworkTable>>,
@@ -94,7 +94,7 @@ impl RoutedNetwork {
             bridge,
             router,
             dns,
-            containers,
+            dialer: containers,
             netns_dir,
             table: watch::Sender::default(),
             tasks: Mutex::default(),
@@ -120,7 +120,7 @@ impl RoutedNetworkInner {
         }
         let desired = router_state(&self.local_node(), &table, tasks);
         let desired = desired.map_err(|error| NetworkError(error.to_string()))?;
-        self.dns.set_directory(dns_directory(&table, tasks, &desired)).await;
+        self.dns.set_records(dns_records(&table, tasks, &desired)).await;
         self.router.apply(desired).await.map_err(|error| NetworkError(error_chain(&error)))
     }
 
@@ -156,7 +156,7 @@ impl RoutedNetworkInner {
     async fn connect(&self, id: &str, task: &LocalTask) -> Result<(), NetworkError> {
         let created = router::create_task_netns(&task.netns).await;
         created.map_err(|error| NetworkError(format!("making its network namespace: {error}")))?;
-        self.reserve(id, task).await?;
+        self.reserve_addresses(id, task).await?;
         let tasks = self.tasks.lock().await;
         let Some(tasks) = tasks.as_ref() else { return Ok(()) };
         match self.apply(tasks).await?.remove(id) {
@@ -167,7 +167,7 @@ impl RoutedNetworkInner {
 
     /// Waits until the task's addresses are in this node's blocks and no older local task uses them, then registers the
     /// task.
-    async fn reserve(&self, id: &str, task: &LocalTask) -> Result<(), NetworkError> {
+    async fn reserve_addresses(&self, id: &str, task: &LocalTask) -> Result<(), NetworkError> {
         let node = self.local_node().node;
         let owns_addresses = |table: &Arc<NetworkTable>| {
             let entry = table.nodes.get(&node);
@@ -258,9 +258,9 @@ impl NetworkDriver for RoutedNetwork {
     }
 
     async fn detach(&self, id: &str) -> Result<(), NetworkError> {
-        let is_here =
+        let is_on_router =
             self.0.tasks.lock().await.as_ref().is_some_and(|tasks| tasks.contains_key(id));
-        if !is_here {
+        if !is_on_router {
             return self.0.bridge.detach(id).await;
         }
         let (inner, id) = (self.0.clone(), id.to_owned());
@@ -309,13 +309,13 @@ impl NetworkDriver for RoutedNetwork {
     }
 
     async fn connect_probe(&self, address: SocketAddr) -> std::io::Result<TcpStream> {
-        self.0.containers.connect_probe(address).await
+        self.0.dialer.connect_probe(address).await
     }
 
-    fn namespace(&self, id: &str) -> Option<PathBuf> {
+    fn netns_path(&self, id: &str) -> Option<PathBuf> {
         match self.0.netns(id) {
             netns if netns.exists() => Some(netns),
-            _ => self.0.bridge.namespace(id),
+            _ => self.0.bridge.netns_path(id),
         }
     }
 
@@ -324,9 +324,9 @@ impl NetworkDriver for RoutedNetwork {
         id: &str,
         name: &str,
         port: Option<u16>,
-    ) -> Result<NameCheckResult, NetworkError> {
+    ) -> Result<ConnectivityReport, NetworkError> {
         match self.0.netns(id) {
-            netns if netns.exists() => dns::check_name(&netns, name, port)
+            netns if netns.exists() => dns::check_connectivity(&netns, name, port)
                 .await
                 .map_err(|error| NetworkError(format!("looking up `{name}`: {error}"))),
             _ => self.0.bridge.check_name(id, name, port).await,
@@ -346,7 +346,7 @@ impl NetworkDriver for RoutedNetwork {
 
     async fn set_node_address(&self, address: IpAddr) {
         let mtu = self.0.router.mtu(address).await.unwrap_or(self.mtu());
-        let updated = LocalNodeConfig { underlay: address, mtu, ..self.0.local_node() };
+        let updated = LocalNodeConfig { underlay_address: address, mtu, ..self.0.local_node() };
         *lock(&self.0.local_node) = updated;
         if let Some(tasks) = self.0.tasks.lock().await.as_ref() {
             self.0.apply_and_log(tasks).await;
@@ -355,7 +355,7 @@ impl NetworkDriver for RoutedNetwork {
 
     async fn rekey(&self, key: PrivateKey) {
         if let Some(encryption) = &mut lock(&self.0.local_node).encryption {
-            encryption.public_key = key.public().to_string();
+            encryption.public_key = key.public_key().to_string();
         }
         if let Err(error) = self.0.router.rekey(key).await {
             tracing::warn!(error = %error_chain(&error), "failed to apply the new encryption key");
@@ -390,8 +390,8 @@ async fn recover_tasks(
     Ok(tasks)
 }
 
-/// Builds a recovered task's assignment. The kernel's addresses take precedence; their networks are derived from them
-/// later.
+/// Builds a recovered task's assignment from the addresses found in its network namespace, which replace the assigned
+/// addresses. The network ids stay empty: `desired_state` finds each address's network by subnet.
 fn recovered_assignment(
     addresses: Vec<Ipv4Addr>,
     assigned: Option<&NetworkAssignment>,

@@ -51,10 +51,10 @@ impl ImageProvider for SimulatedImages {
         _progress: watch::Sender<PullProgress>,
     ) -> Result<Image, cluster_image::ImageError> {
         if reference.registry() == "missing.invalid" {
-            return Err(cluster_image::ImageError::NotFound { reference: reference.to_string() });
+            return Err(cluster_image::ImageError::NotInStore { reference: reference.to_string() });
         }
         let config = ImageConfig { cmd: vec!["run".into()], ..ImageConfig::default() };
-        let mut image = Image::detached(reference.clone(), config);
+        let mut image = Image::without_layers(reference.clone(), config);
         image.layers = vec![PathBuf::from("/nothing")];
         Ok(image)
     }
@@ -87,11 +87,14 @@ impl NetworkDriver for SimulatedNetwork {
         let mut attached = lock(&self.attached);
         let number = u32::try_from(attached.len()).unwrap_or(0) + 2;
         let next = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 88, 0, 0)) + number);
-        let given = self
+        let assigned_ip = self
             .fixed_ip
             .or(assignment.and_then(|assignment| Some(assignment.addresses.first()?.1)));
-        let fresh =
-            || NetworkAttachment { netns: None, ip: Some(given.unwrap_or(next)), discovery: None };
+        let fresh = || NetworkAttachment {
+            netns: None,
+            ip: Some(assigned_ip.unwrap_or(next)),
+            discovery: None,
+        };
         Ok(attached.entry(id.to_owned()).or_insert_with(fresh).clone())
     }
 
@@ -133,7 +136,7 @@ pub struct SimulatedBalancers {
     local_tasks: Mutex<BTreeMap<String, Ipv4Addr>>,
     host_ports: Mutex<BTreeMap<String, Vec<HostPort>>>,
     /// The tasks that have open connections.
-    busy: watch::Sender<HashSet<String>>,
+    busy_tasks: watch::Sender<HashSet<String>>,
 }
 
 impl SimulatedBalancers {
@@ -152,7 +155,7 @@ impl SimulatedBalancers {
 
     /// Simulates an open connection to the task, or that all its connections have closed.
     pub fn set_busy(&self, task: &str, busy: bool) {
-        self.busy.send_modify(|tasks| {
+        self.busy_tasks.send_modify(|tasks| {
             if busy {
                 tasks.insert(task.to_owned())
             } else {
@@ -172,11 +175,11 @@ impl LoadBalancers for SimulatedBalancers {
         current.version
     }
 
-    async fn set_local(&self, task: &str, ip: Ipv4Addr, _default_port: u16) {
+    async fn register_local_task(&self, task: &str, ip: Ipv4Addr, _default_port: u16) {
         lock(&self.local_tasks).insert(task.to_owned(), ip);
     }
 
-    async fn remove_local(&self, task: &str) {
+    async fn unregister_local_task(&self, task: &str) {
         lock(&self.local_tasks).remove(task);
     }
 
@@ -205,8 +208,8 @@ impl LoadBalancers for SimulatedBalancers {
         lock(&self.host_ports).remove(task);
     }
 
-    async fn drained(&self, task: &str) {
+    async fn wait_drained(&self, task: &str) {
         // The channel is never closed.
-        let _ = self.busy.subscribe().wait_for(|busy| !busy.contains(task)).await;
+        let _ = self.busy_tasks.subscribe().wait_for(|busy| !busy.contains(task)).await;
     }
 }

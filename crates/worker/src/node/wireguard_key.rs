@@ -1,7 +1,8 @@
 //! This node's WireGuard private key for encrypted networks. Managers and other workers receive only the public key.
 //!
 //! The key is generated once, and again if the clock is set back. Peers accept a handshake only if its timestamp, by
-//! the sender's clock, is later than that of the previous handshake with the same key.
+//! the sender's clock, is later than that of the previous handshake with the same key, so they would reject the old key
+//! until the clock has caught up.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,8 +16,8 @@ use super::atomic_file;
 use super::data_dir::DataDir;
 
 const VERSION: u32 = 1;
-/// The lifetime of a WireGuard session. After a smaller backward step, the clock usually catches up before the next
-/// handshake.
+/// The largest backward clock step that keeps the key. It equals the lifetime of a WireGuard session, so after a
+/// smaller step the clock usually catches up before the next handshake.
 const MAX_TOLERATED_CLOCK_STEP: Duration = Duration::from_secs(180);
 
 #[derive(Debug, thiserror::Error)]
@@ -44,9 +45,11 @@ struct KeyFile {
 /// Loads the stored key, or generates a new key if it is missing or damaged. That is safe, because the new public key
 /// is announced in this node's next hello.
 pub fn load_or_generate(dir: &DataDir) -> Result<PrivateKey, KeyFileError> {
-    let path = dir.wireguard();
+    let path = dir.wireguard_key_file();
     if let Some(bytes) = atomic_file::read(&path)? {
-        if let Some(found) = atomic_file::version(&bytes).ok().filter(|found| *found > VERSION) {
+        if let Some(found) =
+            atomic_file::parse_version(&bytes).ok().filter(|found| *found > VERSION)
+        {
             return Err(KeyFileError::UnknownVersion { path, found });
         }
         let stored = serde_json::from_slice::<KeyFile>(&bytes).ok();
@@ -82,13 +85,13 @@ pub fn is_clock_set_back(before: SystemTime, now: SystemTime) -> bool {
 
 /// Sets the key file's mtime to now, so that the next start can detect a clock that was set back.
 pub fn record_use(dir: &DataDir) -> io::Result<()> {
-    File::options().write(true).open(dir.wireguard())?.set_modified(SystemTime::now())
+    File::options().write(true).open(dir.wireguard_key_file())?.set_modified(SystemTime::now())
 }
 
 pub(crate) fn store(dir: &DataDir, key: &PrivateKey) -> Result<(), KeyFileError> {
-    let stored = KeyFile { version: VERSION, private_key: key.expose() };
+    let stored = KeyFile { version: VERSION, private_key: key.to_secret_hex() };
     let bytes = serde_json::to_vec_pretty(&stored).map_err(KeyFileError::Encode)?;
-    Ok(atomic_file::replace(&dir.wireguard(), &bytes)?)
+    Ok(atomic_file::replace(&dir.wireguard_key_file(), &bytes)?)
 }
 
 #[cfg(test)]
@@ -111,10 +114,10 @@ mod tests {
         let dir = DataDir::new(root.path());
         let key = load_or_generate(&dir).unwrap();
         assert_eq!(load_or_generate(&dir).unwrap(), key);
-        let mode = std::fs::metadata(dir.wireguard()).unwrap().permissions().mode();
+        let mode = std::fs::metadata(dir.wireguard_key_file()).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         for damaged in ["", "{", r#"{"version":1,"private_key":"00"}"#] {
-            std::fs::write(dir.wireguard(), damaged).unwrap();
+            std::fs::write(dir.wireguard_key_file(), damaged).unwrap();
             let new = load_or_generate(&dir).unwrap();
             assert_ne!(new, key);
             assert_eq!(load_or_generate(&dir).unwrap(), new);
@@ -124,12 +127,12 @@ mod tests {
         record_use(&dir).unwrap();
         assert_eq!(load_or_generate(&dir).unwrap(), key);
         let later = SystemTime::now() + Duration::from_secs(7200);
-        let file = File::options().write(true).open(dir.wireguard()).unwrap();
+        let file = File::options().write(true).open(dir.wireguard_key_file()).unwrap();
         file.set_modified(later).unwrap();
         let new = load_or_generate(&dir).unwrap();
         assert_ne!(new, key);
         assert_eq!(load_or_generate(&dir).unwrap(), new);
-        std::fs::write(dir.wireguard(), r#"{"version":2}"#).unwrap();
+        std::fs::write(dir.wireguard_key_file(), r#"{"version":2}"#).unwrap();
         let error = load_or_generate(&dir).unwrap_err().to_string();
         assert!(error.contains("wireguard.json has version 2"), "{error}");
     }

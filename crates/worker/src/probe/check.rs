@@ -79,7 +79,8 @@ pub async fn run(
         ProbeAction::Exec(command) => {
             let command = &with_image_shell(node, id, command).await;
             let action = command.first().cloned().unwrap_or_default();
-            // The timeout starts later: waiting for a permit or for a slow runtime is not the container's fault.
+            // The check's timeout begins only once the command has started, because waiting for a permit or for a slow
+            // runtime is not the container's fault.
             let session = match start_command(executor, id, command).await {
                 Ok(session) => session,
                 Err(CheckError::Container(reason)) => {
@@ -131,7 +132,7 @@ pub async fn run(
 /// Rewrites a shell-form command to use the image's SHELL, as Docker does (`getShell` in moby). Specs store such a
 /// command as `/bin/sh -c`, which also applies to images without a SHELL.
 async fn with_image_shell(node: &Node, id: &ContainerId, command: &[String]) -> Vec<String> {
-    let Some(line) = shell_line(command) else { return command.to_vec() };
+    let Some(line) = shell_script(command) else { return command.to_vec() };
     let container = node.drivers.runtime.inspect(id).await.ok().flatten();
     let label = container.as_ref().and_then(|container| container.labels.get(SHELL_LABEL));
     let shell = label.and_then(|label| serde_json::from_str::<Vec<String>>(label).ok());
@@ -141,7 +142,7 @@ async fn with_image_shell(node: &Node, id: &ContainerId, command: &[String]) -> 
     }
 }
 
-fn shell_line(command: &[String]) -> Option<&str> {
+fn shell_script(command: &[String]) -> Option<&str> {
     match command {
         [shell, flag, line] if shell == "/bin/sh" && flag == "-c" => Some(line),
         _ => None,
@@ -295,7 +296,7 @@ mod tests {
     fn shell_form_commands_are_detected() {
         let line = |words: &[&str]| {
             let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-            shell_line(&words).map(str::to_owned)
+            shell_script(&words).map(str::to_owned)
         };
         assert_eq!(line(&["/bin/sh", "-c", "test -e /up"]).as_deref(), Some("test -e /up"));
         assert_eq!(line(&["/bin/sh", "-c", "exit $1", "sh", "1"]), None);

@@ -7,8 +7,8 @@ use cluster_model::spec::{HealthCheckOverrides, HealthSpec, Probe, ProbeAction};
 
 /// The container label that stores the image's probe, because the image may be gone when the worker restarts.
 pub const HEALTHCHECK_LABEL: &str = "cluster.healthcheck";
-/// Marks containers whose image's probe applies in addition to the spec's other probes. The label is absent if 0.2.0 or
-/// a worker with `--legacy-defaults` started the container.
+/// Marks containers for which the image's HEALTHCHECK also applies if the spec has a startup or readiness probe. The
+/// label is absent if 0.2.0 or a worker with `--legacy-defaults` started the container.
 pub const COMBINE_PROBES_LABEL: &str = "cluster.healthcheck.beside";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,14 +61,14 @@ impl ProbePlan {
 /// Returns the value of [`HEALTHCHECK_LABEL`]: the image's probe, with the service's timing overrides applied.
 pub fn healthcheck_label(
     healthcheck: Option<&Healthcheck>,
-    times: &HealthCheckOverrides,
+    overrides: &HealthCheckOverrides,
 ) -> String {
     let probe = healthcheck.and_then(from_image).map(|probe| Probe {
-        interval_ms: times.interval_ms.unwrap_or(probe.interval_ms),
-        timeout_ms: times.timeout_ms.unwrap_or(probe.timeout_ms),
-        retries: times.retries.unwrap_or(probe.retries),
-        start_period_ms: times.start_period_ms.unwrap_or(probe.start_period_ms),
-        start_interval_ms: times.start_interval_ms.unwrap_or(probe.start_interval_ms),
+        interval_ms: overrides.interval_ms.unwrap_or(probe.interval_ms),
+        timeout_ms: overrides.timeout_ms.unwrap_or(probe.timeout_ms),
+        retries: overrides.retries.unwrap_or(probe.retries),
+        start_period_ms: overrides.start_period_ms.unwrap_or(probe.start_period_ms),
+        start_interval_ms: overrides.start_interval_ms.unwrap_or(probe.start_interval_ms),
         ..probe
     });
     serde_json::to_string(&probe).unwrap_or_default()
@@ -153,10 +153,10 @@ mod tests {
             retries,
             ..Healthcheck::default()
         };
-        let probe = |image: &Healthcheck, times: HealthCheckOverrides| -> Probe {
+        let probe = |image: &Healthcheck, overrides: HealthCheckOverrides| -> Probe {
             let labels = BTreeMap::from([(
                 HEALTHCHECK_LABEL.to_owned(),
-                healthcheck_label(Some(image), &times),
+                healthcheck_label(Some(image), &overrides),
             )]);
             ProbePlan::new(&HealthSpec::default(), &labels).liveness.unwrap()
         };
@@ -169,12 +169,12 @@ mod tests {
             start_interval_ms: 5_000,
         };
         assert_eq!(probe(&image(0, 0), HealthCheckOverrides::default()), docker_defaults);
-        let times = HealthCheckOverrides {
+        let overrides = HealthCheckOverrides {
             start_period_ms: Some(60_000),
             retries: Some(9),
             ..Default::default()
         };
-        let changed = probe(&image(2_000_000_000, 5), times);
+        let changed = probe(&image(2_000_000_000, 5), overrides);
         assert_eq!(
             (changed.interval_ms, changed.retries, changed.start_period_ms),
             (2000, 9, 60_000)

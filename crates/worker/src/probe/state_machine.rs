@@ -1,8 +1,10 @@
 //! A pure state machine that combines the results of a task's probes into one status.
 //!
-//! The startup probe gates the other two. Without a startup probe, the task is starting until its readiness probe has
-//! succeeded once, or its liveness probe if that is the only probe; liveness then counts from the container's start. A
-//! liveness failure stops the task, whereas a readiness failure only withholds traffic.
+//! The liveness and readiness probes begin only after the startup probe has passed. Without a startup probe, they begin
+//! with the container, and the task is starting until its readiness probe has succeeded once (or its liveness probe, if
+//! it has no readiness probe).
+//!
+//! A liveness failure stops the task, whereas a readiness failure only withholds traffic.
 
 use std::fmt;
 
@@ -52,7 +54,7 @@ pub struct ProbeStateMachine {
     readiness: Option<ProbeTracker>,
     status: ProbeStatus,
     /// A human-readable reason why the task is still starting.
-    reason: Option<String>,
+    starting_reason: Option<String>,
 }
 
 impl ProbeStateMachine {
@@ -63,7 +65,7 @@ impl ProbeStateMachine {
             liveness: None,
             readiness: None,
             status: ProbeStatus::Starting,
-            reason: None,
+            starting_reason: None,
             plan,
         };
         if machine.startup.is_none() {
@@ -74,19 +76,20 @@ impl ProbeStateMachine {
 
     /// Creates the state machine for a container that was running before this worker process started. It skips the
     /// startup phase.
-    pub fn adopted(plan: ProbePlan, now_ms: u64, ready: bool) -> Self {
+    pub fn for_adopted_container(plan: ProbePlan, now_ms: u64, ready: bool) -> Self {
         let status = if ready {
             ProbeStatus::Ready
         } else {
             ProbeStatus::NotReady("not ready since before the worker's restart".to_owned())
         };
         let (startup, liveness, readiness) = (None, None, None);
-        let mut machine = Self { startup, liveness, readiness, status, reason: None, plan };
+        let mut machine =
+            Self { startup, liveness, readiness, status, starting_reason: None, plan };
         // With `keep_unhealthy`, a task may be ready although its check has never passed. It must stay ready.
-        let is_unproven = ready && machine.plan.keep_unhealthy;
+        let may_never_have_passed = ready && machine.plan.keep_unhealthy;
         machine.start_main_probes(
             now_ms,
-            if is_unproven { ProbeTracker::new } else { ProbeTracker::already_passed },
+            if may_never_have_passed { ProbeTracker::new } else { ProbeTracker::already_passed },
         );
         machine
     }
@@ -106,8 +109,8 @@ impl ProbeStateMachine {
     }
 
     /// Returns the reason why the task is still starting, once more than the first few checks have failed.
-    pub fn reason(&self) -> Option<String> {
-        self.reason.clone().filter(|_| self.status == ProbeStatus::Starting)
+    pub fn starting_reason(&self) -> Option<String> {
+        self.starting_reason.clone().filter(|_| self.status == ProbeStatus::Starting)
     }
 
     fn tracker_mut(&mut self, kind: ProbeKind) -> Option<&mut ProbeTracker> {
@@ -123,7 +126,7 @@ impl ProbeStateMachine {
         let Some(tracker) = self.tracker_mut(kind) else { return };
         tracker.record_missed();
         if tracker.should_report() {
-            self.reason = Some(format!("{kind}: not known: {reason}"));
+            self.starting_reason = Some(format!("{kind}: not known: {reason}"));
         }
     }
 
@@ -160,7 +163,7 @@ impl ProbeStateMachine {
         let never_passed = !tracker.has_passed();
         let Err(reason) = result else { return self.record_success(kind, now_ms) };
         if should_report {
-            self.reason = Some(format!("{kind}: {reason}"));
+            self.starting_reason = Some(format!("{kind}: {reason}"));
         }
         match (kind, verdict) {
             (_, ProbeVerdict::Undecided | ProbeVerdict::Passing) => {}

@@ -5,8 +5,10 @@
 use cluster_model::spec::{Probe, ProbeAction};
 
 /// Delay before the first HTTP or TCP check. It is short and then doubles, because most containers are up almost
-/// immediately. Command checks wait longer, as in Docker: some, such as RabbitMQ's, would create files before the main
-/// process does, which then cannot read them.
+/// immediately.
+///
+/// Command checks wait longer, as in Docker. If RabbitMQ's check runs too early, for example, it creates files before
+/// the main process does, and the main process cannot read them.
 const INITIAL_DELAY_MS: u64 = 100;
 
 /// Number of consecutive unsuccessful checks before the reason is reported. Nearly every start has one or two early
@@ -38,12 +40,12 @@ pub struct ProbeTracker {
     /// Number of checks that failed during the grace period or could not be run. Each doubles the initial delay.
     backoff_exponent: u32,
     /// Consecutive checks that did not succeed, whether or not they counted as failures.
-    unsuccessful: u32,
+    unsuccessful_checks: u32,
 }
 
 impl ProbeTracker {
-    /// Creates a tracker for a probe whose checks begin at `now_ms`. The grace period lasts at least one interval,
-    /// because without the fast initial checks the first check would run only then.
+    /// Creates a tracker for a probe whose checks begin at `now_ms`. The grace period lasts at least one interval:
+    /// checks before then only detect a fast start, so their failures must not count.
     pub fn new(probe: &Probe, now_ms: u64) -> Self {
         let interval_ms = probe.interval_ms.max(1);
         let start_interval_ms = probe.start_interval_ms.clamp(1, interval_ms);
@@ -57,7 +59,7 @@ impl ProbeTracker {
             passed: false,
             failures: 0,
             backoff_exponent: 0,
-            unsuccessful: 0,
+            unsuccessful_checks: 0,
         }
     }
 
@@ -81,10 +83,10 @@ impl ProbeTracker {
         if success {
             self.passed = true;
             self.failures = 0;
-            self.unsuccessful = 0;
+            self.unsuccessful_checks = 0;
             return;
         }
-        self.unsuccessful = self.unsuccessful.saturating_add(1);
+        self.unsuccessful_checks = self.unsuccessful_checks.saturating_add(1);
         if self.in_grace_period(now_ms) {
             self.backoff_exponent = self.backoff_exponent.saturating_add(1);
         } else {
@@ -95,12 +97,12 @@ impl ProbeTracker {
     /// Records that a check could not be run. This does not affect the verdict, but the delay still backs off.
     pub fn record_missed(&mut self) {
         self.backoff_exponent = self.backoff_exponent.saturating_add(1);
-        self.unsuccessful = self.unsuccessful.saturating_add(1);
+        self.unsuccessful_checks = self.unsuccessful_checks.saturating_add(1);
     }
 
     /// Returns whether enough consecutive checks were unsuccessful to report the reason to users.
     pub fn should_report(&self) -> bool {
-        self.unsuccessful >= REPORT_THRESHOLD
+        self.unsuccessful_checks >= REPORT_THRESHOLD
     }
 
     /// Returns whether the probe has succeeded at least once.

@@ -47,27 +47,27 @@ pub fn write(
     assignment: &Assignment,
 ) -> Result<ContainerFiles, SecretMountError> {
     let mut files = ContainerFiles::default();
-    let file_uses = &assignment.spec.container.options.files;
-    if file_uses.is_empty() {
+    let file_refs = &assignment.spec.container.options.files;
+    if file_refs.is_empty() {
         return Ok(files);
     }
     ensure_ramfs(data);
     let dir = data.task_files(assignment.task);
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true).mode(0o700).create(&dir).map_err(io_context("creating", &dir))?;
-    for (index, file_use) in file_uses.iter().enumerate() {
-        if enclosing_mount(&assignment.spec.container, file_use).is_some() {
+    for (index, file_ref) in file_refs.iter().enumerate() {
+        if enclosing_mount(&assignment.spec.container, file_ref).is_some() {
             continue;
         }
-        let content = secrets.content(assignment.task, file_use)?;
+        let content = secrets.content(assignment.task, file_ref)?;
         let source = dir.join(index.to_string());
-        write_file(&source, content.expose(), file_use)?;
-        if !file_use.variable.is_empty() {
-            files.variables.push((file_use.variable.clone(), source));
+        write_file(&source, content.expose(), file_ref)?;
+        if !file_ref.variable.is_empty() {
+            files.variables.push((file_ref.variable.clone(), source));
             continue;
         }
-        let target = PathBuf::from(&file_use.target);
-        files.mounts.push(Mount::Bind { source, target, ro: !file_use.writable });
+        let target = PathBuf::from(&file_ref.target);
+        files.mounts.push(Mount::Bind { source, target, ro: !file_ref.writable });
     }
     Ok(files)
 }
@@ -81,17 +81,17 @@ pub fn prepare_tmpfs(
     mount: &SpecMount,
 ) -> Result<Option<PathBuf>, SecretMountError> {
     let container = &assignment.spec.container;
-    let file_uses = container.options.files.iter();
-    let is_enclosed = |file_use: &&FileReference| {
-        enclosing_mount(container, file_use).is_some_and(|enclosing| enclosing == mount)
+    let file_refs = container.options.files.iter();
+    let is_enclosed = |file_ref: &&FileReference| {
+        enclosing_mount(container, file_ref).is_some_and(|enclosing| enclosing == mount)
     };
-    let enclosed: Vec<&FileReference> = file_uses.filter(is_enclosed).collect();
+    let enclosed: Vec<&FileReference> = file_refs.filter(is_enclosed).collect();
     if enclosed.is_empty() {
         return Ok(None);
     }
     let index = container.mounts.iter().position(|other| other == mount).unwrap_or(0);
     // The colon prevents a collision with a volume name, which cannot contain one.
-    let dir = data.volumes().task_mounts(assignment.task).join(format!(":{index}"));
+    let dir = data.volumes().task_mounts_dir(assignment.task).join(format!(":{index}"));
     fs::create_dir_all(&dir).map_err(io_context("creating", &dir))?;
     let MountKind::Tmpfs { size_bytes } = mount.kind else { return Ok(None) };
     let size = if size_bytes == 0 { DEFAULT_TMPFS_BYTES } else { size_bytes };
@@ -103,12 +103,12 @@ pub fn prepare_tmpfs(
         let relative = Path::new(target).strip_prefix(&mount.target).unwrap_or(Path::new(""));
         dir.join(relative)
     };
-    for file_use in enclosed {
-        let file = host_path(&file_use.target);
+    for file_ref in enclosed {
+        let file = host_path(&file_ref.target);
         if let Some(parent) = file.parent() {
             fs::create_dir_all(parent).map_err(io_context("creating", parent))?;
         }
-        write_file(&file, secrets.content(assignment.task, file_use)?.expose(), file_use)?;
+        write_file(&file, secrets.content(assignment.task, file_ref)?.expose(), file_ref)?;
     }
     // Nested mounts need their mount points to exist, even if this mount is read-only.
     for other in &container.mounts {
@@ -117,9 +117,9 @@ pub fn prepare_tmpfs(
             fs::create_dir_all(&path).map_err(io_context("creating", &path))?;
         }
     }
-    for file_use in &container.options.files {
-        let path = host_path(&file_use.target);
-        if is_within(Path::new(&file_use.target), &mount.target) && !path.exists() {
+    for file_ref in &container.options.files {
+        let path = host_path(&file_ref.target);
+        if is_within(Path::new(&file_ref.target), &mount.target) && !path.exists() {
             if let Some(parent) = path.parent() {
                 fs::create_dir_all(parent).map_err(io_context("creating", parent))?;
             }
@@ -143,11 +143,11 @@ pub fn remove_files(data: &DataDir, task: TaskId) {
 /// Returns the volume or tmpfs mount that contains a writable file, or `None` if the file gets its own bind mount.
 pub(super) fn enclosing_mount<'a>(
     container: &'a ContainerSpec,
-    file_use: &FileReference,
+    file_ref: &FileReference,
 ) -> Option<&'a SpecMount> {
-    let target = Path::new(&file_use.target);
+    let target = Path::new(&file_ref.target);
     let contains_target =
-        |mount: &&SpecMount| file_use.writable && is_within(target, &mount.target);
+        |mount: &&SpecMount| file_ref.writable && is_within(target, &mount.target);
     let innermost =
         container.mounts.iter().filter(contains_target).max_by_key(|mount| mount.target.len());
     innermost.filter(|mount| !matches!(mount.kind, MountKind::Bind { .. }))
@@ -160,17 +160,17 @@ fn is_within(path: &Path, dir: &str) -> bool {
 fn write_file(
     path: &Path,
     content: &[u8],
-    file_use: &FileReference,
+    file_ref: &FileReference,
 ) -> Result<(), SecretMountError> {
     let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path);
     let mut file = opened.map_err(io_context("creating", path))?;
     file.write_all(content).map_err(io_context("writing", path))?;
-    if !file_use.variable.is_empty() {
+    if !file_ref.variable.is_empty() {
         return Ok(());
     }
-    chown(path, Some(file_use.uid), Some(file_use.gid)).map_err(io_context("giving away", path))?;
+    chown(path, Some(file_ref.uid), Some(file_ref.gid)).map_err(io_context("giving away", path))?;
     // Set the mode last, because changing the owner clears some mode bits.
-    fs::set_permissions(path, Permissions::from_mode(file_use.mode))
+    fs::set_permissions(path, Permissions::from_mode(file_ref.mode))
         .map_err(io_context("setting the mode of", path))?;
     Ok(())
 }

@@ -39,26 +39,26 @@ pub fn write(
     let container = &assignment.spec.container;
     let mut by_volume: BTreeMap<&str, Vec<(PathBuf, FileContent, &FileReference)>> =
         BTreeMap::new();
-    for file_use in &container.options.files {
-        let Some(mount) = enclosing_mount(container, file_use) else { continue };
+    for file_ref in &container.options.files {
+        let Some(mount) = enclosing_mount(container, file_ref) else { continue };
         let MountKind::Volume { name } = &mount.kind else { continue };
         let mount_options = container.options.volume_mounts.get(&mount.target);
         let relative =
-            Path::new(&file_use.target).strip_prefix(&mount.target).unwrap_or(Path::new(""));
+            Path::new(&file_ref.target).strip_prefix(&mount.target).unwrap_or(Path::new(""));
         let path = Path::new(mount_options.map_or("", |mount_options| &mount_options.subpath))
             .join(relative);
-        let content = secrets.content(assignment.task, file_use)?;
-        by_volume.entry(name).or_default().push((path, content, file_use));
+        let content = secrets.content(assignment.task, file_ref)?;
+        by_volume.entry(name).or_default().push((path, content, file_ref));
     }
     for (name, files) in by_volume {
         let dir =
             cluster_volume::mount::data_dir(volumes, volumes::task_volumes(assignment), name)?;
         let to_seed_file =
-            |(path, content, file_use): &'_ (PathBuf, FileContent, &FileReference)| SeedFile {
+            |(path, content, file_ref): &'_ (PathBuf, FileContent, &FileReference)| SeedFile {
                 path: path.clone(),
                 content: content.expose().to_vec(),
-                mode: file_use.mode,
-                owner: (file_use.uid, file_use.gid),
+                mode: file_ref.mode,
+                owner: (file_ref.uid, file_ref.gid),
             };
         let files: Vec<SeedFile> = files.iter().map(to_seed_file).collect();
         let write_error = |source| VolumeFileError::Write { name: name.to_owned(), source };

@@ -100,7 +100,8 @@ pub struct ContainerSample {
 impl ContainerSample {
     pub fn new(task_info: TaskInfo, mut counters: ContainerCounters) -> Self {
         let options = &task_info.assignment.spec.container.options;
-        // This traffic belongs to the host or to another task, so sums would count it twice.
+        // A container that shares the network of the host or of another task sees that owner's counters. They are
+        // dropped, because sums would count the traffic twice.
         if options.uses_host_network() || options.network_owner().is_some() {
             counters.network = None;
         }
@@ -124,14 +125,14 @@ impl ContainerSample {
             &self.counters;
         let (seconds, limits) = (|nanos| to_f64(nanos) / 1e9, self.limits());
         // CPU time is not broken down by core, which would make up most of the output.
-        add(CPU, &["total"], seconds(cpu.total));
-        add(CPU_USER, &[], seconds(cpu.user));
-        add(CPU_SYSTEM, &[], seconds(cpu.system));
+        add(CPU, &["total"], seconds(cpu.total_nanos));
+        add(CPU_USER, &[], seconds(cpu.user_nanos));
+        add(CPU_SYSTEM, &[], seconds(cpu.system_nanos));
         if let Some(nanos) = limits.cpu_nanos {
             add(QUOTA, &[], to_f64(cpu_quota_us(nanos)));
             add(PERIODS, &[], to_f64(cpu.periods));
             add(THROTTLED_PERIODS, &[], to_f64(cpu.throttled_periods));
-            add(THROTTLED, &[], seconds(cpu.throttled));
+            add(THROTTLED, &[], seconds(cpu.throttled_nanos));
         }
         for (metric, value) in [
             (PERIOD, CPU_PERIOD_US),
@@ -152,7 +153,7 @@ impl ContainerSample {
         add(TASKS_STATE, &["running"], f64::NAN);
         add(HEALTH, &[], self.task_info.is_healthy.map_or(-1.0, f64::from));
         for disk in disks {
-            let Some(name) = host.devices.get(&disk.device) else { continue };
+            let Some(name) = host.block_device_names.get(&disk.device) else { continue };
             let device = format!("/dev/{name}");
             add(READS, &[&device], to_f64(disk.reads));
             add(WRITES, &[&device], to_f64(disk.writes));

@@ -73,13 +73,13 @@ pub fn write(text: &mut Exposition, root: &Path) {
     write_stat(text, &file("proc/stat"));
     for (name, value, is_bytes) in parse_meminfo(&file("proc/meminfo")) {
         let pattern = if is_bytes { m::MEMORY_BYTES } else { m::MEMORY };
-        text.add_named(pattern, &name.replace('(', "_").replace(')', ""), value);
+        text.add_with_dynamic_name(pattern, &name.replace('(', "_").replace(')', ""), value);
     }
-    for (name, values) in rows(&file("proc/vmstat")) {
+    for (name, values) in keyed_rows(&file("proc/vmstat")) {
         let is_exported = ["oom_kill", "pgpg", "pswp"].iter().any(|start| name.starts_with(start))
             || (name.starts_with("pg") && name.contains("fault"));
-        if is_exported && let Some(value) = numbers(values).next() {
-            text.add_named(m::VMSTAT, name, value);
+        if is_exported && let Some(value) = parse_numbers(values).next() {
+            text.add_with_dynamic_name(m::VMSTAT, name, value);
         }
     }
     for device in block_devices(&file("proc/diskstats")).filter(|device| is_disk(root, device.name))
@@ -89,14 +89,16 @@ pub fn write(text: &mut Exposition, root: &Path) {
         }
     }
     for (name, metrics) in NUMERIC_FILES {
-        for (metric, value) in metrics.iter().zip(numbers(&file(name))) {
+        for (metric, value) in metrics.iter().zip(parse_numbers(&file(name))) {
             metric.iter().for_each(|metric| text.add(metric, &[], value));
         }
     }
     for (resource, scope, metric) in PRESSURE {
         let file = file(&format!("proc/pressure/{resource}"));
-        let row = rows(&file).find(|(name, _)| *name == scope);
-        if let Some(micros) = row.and_then(|(_, row)| numbers(row.split_once("total=")?.1).next()) {
+        let row = keyed_rows(&file).find(|(name, _)| *name == scope);
+        if let Some(micros) =
+            row.and_then(|(_, row)| parse_numbers(row.split_once("total=")?.1).next())
+        {
             text.add(metric, &[], micros / 1e6);
         }
     }
@@ -111,8 +113,8 @@ pub fn write(text: &mut Exposition, root: &Path) {
 }
 
 fn write_stat(text: &mut Exposition, stat: &str) {
-    for (name, values) in rows(stat) {
-        let mut values = numbers(values);
+    for (name, values) in keyed_rows(stat) {
+        let mut values = parse_numbers(values);
         let metric = match name {
             "intr" => m::INTERRUPTS,
             "ctxt" => m::CONTEXT_SWITCHES,
@@ -140,7 +142,7 @@ fn write_stat(text: &mut Exposition, stat: &str) {
 fn parse_meminfo(text: &str) -> impl Iterator<Item = (&str, f64, bool)> {
     text.lines().filter_map(|line| {
         let (name, rest) = line.split_once(':')?;
-        let (value, is_bytes) = (numbers(rest).next()?, rest.ends_with("kB"));
+        let (value, is_bytes) = (parse_numbers(rest).next()?, rest.ends_with("kB"));
         Some((name, if is_bytes { value * 1024.0 } else { value }, is_bytes))
     })
 }
@@ -169,12 +171,12 @@ fn sysfs_block_dir(root: &Path, name: &str) -> PathBuf {
 }
 
 /// Splits each line into its first word and the remainder.
-fn rows(text: &str) -> impl Iterator<Item = (&str, &str)> {
+fn keyed_rows(text: &str) -> impl Iterator<Item = (&str, &str)> {
     text.lines().filter_map(|line| line.split_once([' ', '\t']))
 }
 
 /// Parses whitespace-separated numbers, up to the first word that is not a number.
-fn numbers(text: &str) -> impl Iterator<Item = f64> {
+fn parse_numbers(text: &str) -> impl Iterator<Item = f64> {
     text.split_ascii_whitespace().map_while(|word| word.parse().ok())
 }
 

@@ -51,7 +51,7 @@ pub struct FsUsage {
 }
 
 pub struct MountStats {
-    query: fn(&Path) -> Option<FsUsage>,
+    statvfs_fn: fn(&Path) -> Option<FsUsage>,
     /// The calls that have not returned yet, by path.
     pending: Arc<Mutex<BTreeMap<PathBuf, Arc<StatvfsCall>>>>,
 }
@@ -72,7 +72,7 @@ struct MountEntry<'a> {
 
 impl Default for MountStats {
     fn default() -> Self {
-        Self { query: statvfs, pending: Arc::default() }
+        Self { statvfs_fn: statvfs, pending: Arc::default() }
     }
 }
 
@@ -86,11 +86,12 @@ impl MountStats {
     pub fn write(&self, text: &mut Exposition, data: &DataDir) {
         let table = host::read_or_empty(Path::new("/proc/thread-self/mounts"));
         let mounts = parse_mounts(&table, data).into_iter().take(MAX_MOUNTS);
-        let started =
-            mounts.map(|(point, mount)| (self.start_call(Path::new(&point)), point, mount));
-        for (call, point, mount) in started.collect::<Vec<_>>() {
+        let started = mounts.map(|(mount_point, mount)| {
+            (self.start_call(Path::new(&mount_point)), mount_point, mount)
+        });
+        for (call, mount_point, mount) in started.collect::<Vec<_>>() {
             let (usage, labels) =
-                (call.and_then(|call| call.wait()), [&mount.device, mount.fs_type, &point]);
+                (call.and_then(|call| call.wait()), [&mount.device, mount.fs_type, &mount_point]);
             text.add(ERROR, &labels, usage.is_none().into());
             let Some(usage) = usage else { continue };
             text.add(READ_ONLY, &labels, mount.is_read_only.into());
@@ -112,7 +113,7 @@ impl MountStats {
             Arc::new(StatvfsCall { deadline, result: Mutex::default(), returned: Condvar::new() });
         let work = {
             let (query, registry, call, path) =
-                (self.query, self.pending.clone(), call.clone(), path.to_owned());
+                (self.statvfs_fn, self.pending.clone(), call.clone(), path.to_owned());
             move || {
                 let result = query(&path);
                 lock(&registry).remove(&path);
@@ -154,16 +155,20 @@ fn statvfs(path: &Path) -> Option<FsUsage> {
 
 /// Parses the mount table into the mounts to report, by mount point. Per-task mounts are short-lived and are skipped.
 fn parse_mounts<'a>(table: &'a str, data: &DataDir) -> BTreeMap<String, MountEntry<'a>> {
-    let task_dirs =
-        [data.run_dir().to_owned(), data.containers(), data.tasks(), data.volumes().all_mounts()];
-    let is_ignored = |point: &Path| {
-        IGNORED_DIRS.iter().any(|dir| point.starts_with(dir))
-            || task_dirs.iter().any(|dir| point.starts_with(dir) && point != dir)
+    let task_dirs = [
+        data.run_dir().to_owned(),
+        data.containers(),
+        data.tasks_dir(),
+        data.volumes().mounts_dir(),
+    ];
+    let is_ignored = |mount_point: &Path| {
+        IGNORED_DIRS.iter().any(|dir| mount_point.starts_with(dir))
+            || task_dirs.iter().any(|dir| mount_point.starts_with(dir) && mount_point != dir)
     };
     let mut entries = BTreeMap::new();
     for line in table.lines() {
         let mut words = line.split(' ');
-        let (Some(device), Some(point), Some(fs_type), Some(options)) =
+        let (Some(device), Some(mount_point), Some(fs_type), Some(options)) =
             (words.next(), words.next(), words.next(), words.next())
         else {
             continue;
@@ -171,11 +176,14 @@ fn parse_mounts<'a>(table: &'a str, data: &DataDir) -> BTreeMap<String, MountEnt
         if IGNORED_TYPES.split(' ').any(|ignored| ignored == fs_type) {
             continue;
         }
-        let point = unescape(point);
-        if !is_ignored(Path::new(&point)) {
+        let mount_point = unescape(mount_point);
+        if !is_ignored(Path::new(&mount_point)) {
             let is_read_only = options.split(',').any(|option| option == "ro");
             // A later mount hides an earlier one.
-            entries.insert(point, MountEntry { device: unescape(device), fs_type, is_read_only });
+            entries.insert(
+                mount_point,
+                MountEntry { device: unescape(device), fs_type, is_read_only },
+            );
         }
     }
     entries
@@ -202,7 +210,8 @@ mod tests {
             }
             Some(FsUsage::default())
         };
-        let (mounts, nfs) = (MountStats { query, pending: Arc::default() }, Path::new("/nfs"));
+        let (mounts, nfs) =
+            (MountStats { statvfs_fn: query, pending: Arc::default() }, Path::new("/nfs"));
         let outage = lock(&SERVER);
         assert_eq!(mounts.usage(nfs), None);
         // These calls would take an hour if each of them waited.

@@ -28,8 +28,8 @@ impl OomKills {
         let mut previous = std::mem::take(&mut self.0);
         for OomReading { task, started_ms, kills } in readings {
             let known = previous.remove(&task);
-            // Date the kills in a first reading at the container's start, so that they do not look recent after a
-            // worker restart.
+            // The times of the kills in a container's first reading are unknown. They are dated at the container's
+            // start, so that old kills do not look recent after a worker restart.
             let at_ms = if known.is_some() { now_ms } else { started_ms };
             let mut history = known.unwrap_or_default();
             if kills > history.total {
@@ -41,7 +41,7 @@ impl OomKills {
         }
     }
 
-    pub fn last_hour(&self, task: TaskId) -> u64 {
+    pub fn count_in_last_hour(&self, task: TaskId) -> u64 {
         self.0.get(&task).map_or(0, |history| history.by_minute.values().sum())
     }
 }
@@ -55,7 +55,7 @@ mod tests {
         let task = TaskId(1);
         let count = |history: &mut OomKills, (minute, kills): (u64, u64)| {
             history.record([OomReading { task, started_ms: 0, kills }], minute * MINUTE_MS);
-            history.last_hour(task)
+            history.count_in_last_hour(task)
         };
         let mut history = OomKills::default();
         let readings = [(1, 2), (30, 5), (61, 5), (91, 5), (92, 6)];

@@ -63,14 +63,14 @@ pub struct StatsSample {
     /// The containers, sorted by task id.
     pub containers: Vec<ContainerSample>,
     pub host: HostTotals,
-    pub data_fs: Option<FsUsage>,
+    pub data_dir_usage: Option<FsUsage>,
 }
 
 impl StatsSample {
     pub fn usage_since(&self, last: &StatsSample, kills: &OomKills) -> ResourceUsage {
         let seconds = (self.at - last.at).as_secs_f64();
         let (now, before) = (&self.host, &last.host);
-        let data_fs = self.data_fs.unwrap_or_default();
+        let data_fs = self.data_dir_usage.unwrap_or_default();
         let busy = (now.cpu_busy_seconds - before.cpu_busy_seconds) / seconds;
         let node = NodeUsage {
             cpu_cores: busy.clamp(0.0, now.cpus.into()),
@@ -96,10 +96,10 @@ impl StatsSample {
     ) -> Option<TaskUsage> {
         let found = last.containers.binary_search_by_key(&now.task(), ContainerSample::task);
         let (cpu_before, io_before, seconds) = match found.map(|at| &last.containers[at].counters) {
-            Ok(before) => (before.cpu.total, self.container_io(before), seconds),
+            Ok(before) => (before.cpu.total_nanos, self.container_io(before), seconds),
             Err(_) => {
-                // There is no previous sample, but counters start at 0. Use that only for a young container, because a
-                // long-term average is not its current usage.
+                // The container is not in the previous sample, so its rates are averaged since its start, when the
+                // counters were 0. An older container is skipped, because a long-term average is not its current usage.
                 let age = to_f64(self.at_ms.saturating_sub(now.counters.started_unix_ms)) / 1000.0;
                 (age < 2.0 * SAMPLE_INTERVAL.as_secs_f64()).then_some((
                     0,
@@ -112,11 +112,13 @@ impl StatsSample {
         Some(TaskUsage {
             task: now.task(),
             service: now.task_info.assignment.service,
-            cpu_cores: to_f64(now.counters.cpu.total.saturating_sub(cpu_before)) / 1e9 / seconds,
+            cpu_cores: to_f64(now.counters.cpu.total_nanos.saturating_sub(cpu_before))
+                / 1e9
+                / seconds,
             cpu_limit_cores: limits.cpu_nanos.map(|nanos| to_f64(nanos) / 1e9),
             memory_bytes: now.counters.memory.working_set,
             memory_limit_bytes: limits.memory_bytes,
-            oom_kills_last_hour: kills.last_hour(now.task()),
+            oom_kills_last_hour: kills.count_in_last_hour(now.task()),
             io: self.container_io(&now.counters).minus(io_before).per_second(seconds),
         })
     }

@@ -9,7 +9,7 @@ use cluster_image::Image;
 use cluster_model::spec::{
     ATTACHED_LABEL, ContainerOptions, Mount as SpecMount, MountKind, OPEN_STDIN_LABEL, Resources,
 };
-use cluster_network::dns::hostname;
+use cluster_network::dns::task_hostname;
 use cluster_runtime::{ContainerId, ContainerLimits, ContainerSpec, ImageRoot, Mount};
 use cluster_volume::LocalVolumes;
 use cluster_volume::error::MountError;
@@ -77,12 +77,12 @@ pub fn build(
     secrets: &SecretStore,
     assignment: &Assignment,
     image: &Image,
-    attached: &NetworkAttachment,
+    network: &NetworkAttachment,
 ) -> Result<ContainerSpec, ContainerBuildError> {
     let desired = &assignment.spec.container;
     let id =
         ContainerId::new(assignment.task.to_string()).map_err(ContainerBuildError::InvalidId)?;
-    let default_hostname = || hostname(&assignment.service_name, &assignment.slot.to_string());
+    let default_hostname = || task_hostname(&assignment.service_name, &assignment.slot.to_string());
     let hostname = desired.hostname.clone().unwrap_or_else(default_hostname);
     let mut spec = ContainerSpec::new(id, ImageRoot::from(image));
     spec.stop_signal = match &desired.stop_signal {
@@ -107,19 +107,20 @@ pub fn build(
     spec.options.open_stdin = desired.labels.contains_key(OPEN_STDIN_LABEL);
     spec.options.lease = volumes.leases.for_task(&assignment.volumes);
     spec.read_only_root = desired.read_only;
-    spec.netns.clone_from(&attached.netns);
+    spec.netns.clone_from(&network.netns);
     spec.labels = desired.labels.clone();
     add_labels(&mut spec, assignment, image, volumes::attachment(&node.data, assignment));
     if node.legacy_defaults {
         spec.labels.remove(plan::COMBINE_PROBES_LABEL);
     }
-    spec.mounts = write_etc_files(node, assignment, &hostname, attached)?;
+    spec.mounts = write_etc_files(node, assignment, &hostname, network)?;
     for mount in &desired.mounts {
         let built = user_mount(node, volumes, secrets, assignment, mount)?;
         if let (Mount::Bind { source, .. }, MountKind::Bind { .. }) = (&built, &mount.kind)
             && !node.allowed_binds.is_empty()
         {
-            // Containers can write to the allowed directories, and could create a symlink that points outside them.
+            // Containers can write to the allowed directories, and could replace the source with a symlink that points
+            // outside them. The runtime must therefore check the source when it mounts it.
             spec.options.checked_binds.push(source.clone());
         }
         spec.mounts.push(built);
@@ -133,7 +134,7 @@ pub fn build(
     if let Some(socket) = &desired.options.docker_socket {
         // The managers enforce `read_only`. The mount is writable because some entrypoints change the socket's owner or
         // mode, and exit if they cannot.
-        let source = docker_socket::path(node, assignment.task);
+        let source = docker_socket::socket_path(node, assignment.task);
         spec.mounts.push(Mount::Bind { source, target: (&socket.target).into(), ro: false });
     }
     spec.options.secret_env = files.variables;
@@ -163,7 +164,7 @@ fn resource_env(assignment: &Assignment) -> Vec<(String, String)> {
         format!("CLUSTER_RESOURCE_{}", kind.chars().map(sanitize).collect::<String>())
     };
     let assigned_names = |kind: &String| {
-        let mut assigned = assignment.generic.iter();
+        let mut assigned = assignment.generic_resources.iter();
         assigned
             .find(|(assigned_kind, names)| assigned_kind == kind && !names.is_empty())
             .map(|(_, names)| names)
@@ -309,16 +310,16 @@ fn write_etc_files(
     node: &Node,
     assignment: &Assignment,
     hostname: &str,
-    attached: &NetworkAttachment,
+    network: &NetworkAttachment,
 ) -> Result<Vec<Mount>, ContainerBuildError> {
-    let dir = node.data.task(assignment.task);
+    let dir = node.data.task_dir(assignment.task);
     fs::create_dir_all(&dir).map_err(io_context("creating", &dir))?;
     let container = &assignment.spec.container;
     let options = &container.options;
     let contents = [
         format!("{hostname}\n"),
-        dns_config::hosts(hostname, attached, options),
-        dns_config::resolv_conf(hostname, attached, options, node.legacy_defaults),
+        dns_config::hosts_file(hostname, network, options),
+        dns_config::resolv_conf(hostname, network, options, node.legacy_defaults),
     ];
     let mut mounts = Vec::new();
     for (name, content) in ETC_FILES.into_iter().zip(contents) {

@@ -17,9 +17,13 @@ const RESOLVED_UPSTREAM_CONF: &str = "/run/systemd/resolve/resolv.conf";
 const RESOLVED_STUB: &str = "127.0.0.53";
 const PUBLIC_DNS_SERVERS: [&str; 2] = ["8.8.8.8", "8.8.4.4"];
 
-pub fn hosts(hostname: &str, attached: &NetworkAttachment, options: &ContainerOptions) -> String {
-    let ip = attached.ip.unwrap_or(Ipv4Addr::LOCALHOST);
-    let host_gateway = || match &attached.discovery {
+pub fn hosts_file(
+    hostname: &str,
+    network: &NetworkAttachment,
+    options: &ContainerOptions,
+) -> String {
+    let ip = network.ip.unwrap_or(Ipv4Addr::LOCALHOST);
+    let host_gateway = || match &network.discovery {
         Some(discovery) => discovery.host_address,
         None => gateway(ip),
     };
@@ -48,12 +52,12 @@ fn gateway(ip: Ipv4Addr) -> Ipv4Addr {
 
 pub fn resolv_conf(
     hostname: &str,
-    attached: &NetworkAttachment,
+    network: &NetworkAttachment,
     options: &ContainerOptions,
     legacy_defaults: bool,
 ) -> String {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
-    if attached.discovery.is_some() {
+    if network.discovery.is_some() {
         if legacy_defaults && options.dns_search.is_empty() {
             return legacy_resolv_conf(hostname, &read(HOST_RESOLV_CONF), options);
         }
@@ -179,8 +183,8 @@ mod tests {
         let extra_hosts = vec![host("db", "10.1.1.1"), host("node", "host-gateway")];
         let options = ContainerOptions { hosts: extra_hosts, ..ContainerOptions::default() };
         let ip = Ipv4Addr::new(127, 9, 9, 9);
-        let attached = NetworkAttachment { netns: None, ip: Some(ip), discovery: None };
-        let text = hosts("web-1", &attached, &options);
+        let network = NetworkAttachment { netns: None, ip: Some(ip), discovery: None };
+        let text = hosts_file("web-1", &network, &options);
         assert!(text.contains("10.1.1.1\tdb\n127.0.0.1\tnode\n127.9.9.9\tweb-1\n"), "{text}");
     }
 }

@@ -34,7 +34,7 @@ fn is_disk_full(error: &(dyn Error + 'static)) -> bool {
     shared
         .or(error.downcast_ref::<io::Error>())
         .is_some_and(|cause| cause.kind() == io::ErrorKind::StorageFull)
-        || error.downcast_ref().is_some_and(cluster_runtime::RuntimeError::is_refused_for_full_disk)
+        || error.downcast_ref().is_some_and(cluster_runtime::RuntimeError::is_disk_full)
 }
 
 impl TaskExit {
@@ -47,7 +47,8 @@ impl TaskExit {
         Self::new(ObservedState::Rejected, Some(error))
     }
 
-    /// Like [`Self::rejected`], but mentions a full disk first, because the kernel's message is at the end of `error`.
+    /// Like [`Self::rejected`], but a full disk is named at the start of the message. The kernel's error is at the end
+    /// of `error`, where it is lost if the message is truncated.
     pub fn rejected_in_preparation(error: String, cause: &(dyn Error + 'static)) -> Self {
         if !std::iter::successors(Some(cause), |&cause| cause.source()).any(is_disk_full) {
             return Self::rejected(error);
@@ -84,11 +85,15 @@ impl TaskExit {
     }
 
     /// Returns the exit of a task that the worker terminated on its own, with the container's exit code if there is
-    /// one. A task that was terminated only because the node is cut off is `Lost`, like a task on a lost node, and uses
-    /// up no restart attempt.
-    pub fn terminated_locally(reason: String, cut_off: bool, exit: Option<&ContainerExit>) -> Self {
+    /// one. `is_fenced` means that the cause was the node, for example lost contact with the managers. Such a task is
+    /// `Lost`, like a task on a lost node, and uses up no restart attempt.
+    pub fn terminated_locally(
+        reason: String,
+        is_fenced: bool,
+        exit: Option<&ContainerExit>,
+    ) -> Self {
         let exit_code = exit.and_then(ContainerExit::shell_exit_code).map(i32::from);
-        let state = if cut_off { ObservedState::Lost } else { ObservedState::Failed };
+        let state = if is_fenced { ObservedState::Lost } else { ObservedState::Failed };
         Self { exit_code, ..Self::new(state, Some(reason)) }
     }
 
@@ -97,21 +102,21 @@ impl TaskExit {
         Self::new(ObservedState::Shutdown, None)
     }
 
-    /// Classifies the exit of a container. `stop_requested` is true if the managers requested the stop, `halted` if a
-    /// host shutdown stopped the container, and `started` if its command ever ran.
+    /// Classifies the exit of a container. `stop_requested` is true if the managers requested the stop,
+    /// `host_shut_down` if a host shutdown stopped the container, and `started` if its command ever ran.
     ///
     /// A container that stops with its host is `Lost` regardless of its exit code: it has neither failed nor completed
     /// its work.
     pub fn from_exit(
         exit: &ContainerExit,
         stop_requested: bool,
-        halted: bool,
+        host_shut_down: bool,
         started: bool,
     ) -> Self {
         let exit_code = exit.shell_exit_code().map(i32::from);
         let (state, error) = if stop_requested {
             (ObservedState::Shutdown, None)
-        } else if halted || exit.source == ExitSource::Reboot {
+        } else if host_shut_down || exit.source == ExitSource::Reboot {
             (ObservedState::Lost, Some(REBOOT_MESSAGE.to_owned()))
         } else if !started {
             let reason =

@@ -6,8 +6,8 @@ use std::time::Duration;
 use cluster_model::rollout_gate::RolloutGate;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// A task is busy if it uses at least this fraction of a core (5 %). Health checks and idle runtimes use less.
-const BUSY_DIVISOR: u32 = 20;
+/// A task is busy if it uses at least 1/20 of a core (5 %). Health checks and idle runtimes use less.
+const BUSY_CORE_DIVISOR: u32 = 20;
 
 /// Tracks how long a task has been idle. Points in time are measured from the start of the gate.
 #[derive(Debug, Default)]
@@ -23,8 +23,8 @@ impl GateTimer {
     }
 
     /// Records the task's total CPU time. If the CPU time is unknown, the task counts as busy.
-    pub fn sample(&mut self, age: Duration, cpu_time: Option<Duration>) {
-        let busy_threshold = age.saturating_sub(self.sampled_at) / BUSY_DIVISOR;
+    pub fn record_sample(&mut self, age: Duration, cpu_time: Option<Duration>) {
+        let busy_threshold = age.saturating_sub(self.sampled_at) / BUSY_CORE_DIVISOR;
         if cpu_time.is_none_or(|total| total.saturating_sub(self.cpu_time) >= busy_threshold) {
             self.idle_since = age;
         }
@@ -50,7 +50,7 @@ mod tests {
         (0..3600).find(|&second| {
             let age = Duration::from_secs(second);
             if timer.needs_sample(age) {
-                timer.sample(age, busy_s.map(|busy| Duration::from_secs(second.min(busy))));
+                timer.record_sample(age, busy_s.map(|busy| Duration::from_secs(second.min(busy))));
             }
             timer.has_expired(gate, age)
         })

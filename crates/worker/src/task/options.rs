@@ -74,9 +74,11 @@ pub fn tmpfs_mounts(spec: &ContainerOptions) -> impl Iterator<Item = Mount> {
     })
 }
 
-/// Gives a tmpfs the mode 1777, as 0.2.0 always did, if it belongs to root and the container runs as another user.
-/// Otherwise it would inherit the mode of the image's directory, which usually lets only the owner write. A `mode=`
-/// among the mount's options still takes precedence.
+/// Sets mode 1777 on each tmpfs that belongs to root if the container runs as another user. Otherwise the tmpfs would
+/// inherit the mode of the image's directory, which usually lets only root write.
+///
+/// With `legacy_defaults`, every tmpfs gets that mode, as in 0.2.0. A `mode=` among the mount's options still takes
+/// precedence.
 pub fn apply_default_tmpfs_modes(mounts: &mut [Mount], user: Option<&str>, legacy_defaults: bool) {
     let name = user.and_then(|user| user.split(':').next()).unwrap_or_default();
     let is_root = matches!(name, "" | "0" | "root");

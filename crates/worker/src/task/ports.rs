@@ -28,9 +28,11 @@ pub fn default_port(labels: &BTreeMap<String, String>) -> u16 {
 }
 
 /// Builds a status message for the first closed port. If several ports are closed, the message also lists the closed
-/// `targets`, so that an unused published port does not hide the port of a route. Routed ports are at the end of
-/// `targets`, and 0 stands for `default_port`.
-pub fn describe_closed(
+/// `targets`, so that an unused published port does not hide the port of a route.
+///
+/// `targets` are the container ports that receive traffic, where 0 stands for `default_port`. The ports of routes come
+/// last, so the list is reversed before it is truncated.
+pub fn describe_closed_ports(
     closed: &[UnreachablePort],
     targets: &[u16],
     default_port: u16,
@@ -76,7 +78,7 @@ mod tests {
     fn several_closed_ports_are_listed() {
         let closed =
             [9229, 80].map(|port| UnreachablePort::LoopbackOnly { port, open_ports: Vec::new() });
-        let describe = |closed| describe_closed(closed, &[9229, 0, 3000], 80);
+        let describe = |closed| describe_closed_ports(closed, &[9229, 0, 3000], 80);
         let several = describe(&closed).unwrap();
         assert!(several.text.ends_with("; closed ports: 80 (default), 9229"));
         assert_eq!(

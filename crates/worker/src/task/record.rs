@@ -73,7 +73,9 @@ impl TaskRecord {
         let path = dir.join(FILE_NAME);
         match atomic_file::read(&path) {
             Ok(Some(bytes)) => match serde_json::from_slice::<RecordFile<Self>>(&bytes) {
-                Ok(stored) if stored.version <= FORMAT_VERSION => stored.record.with_conditions(),
+                Ok(stored) if stored.version <= FORMAT_VERSION => {
+                    stored.record.with_derived_conditions()
+                }
                 Ok(RecordFile { version, .. }) => {
                     tracing::error!(path = %path.display(), version, known = FORMAT_VERSION,
                         "the task record has a newer format version; start the newer cluster-worker");
@@ -92,8 +94,9 @@ impl TaskRecord {
         }
     }
 
-    /// Derives the typed causes that a record of 0.3.0 has only in its texts.
-    fn with_conditions(mut self) -> Self {
+    /// Fills in the typed failure reason and conditions by parsing the message texts, because release 0.3.0 stored only
+    /// the texts.
+    fn with_derived_conditions(mut self) -> Self {
         self.failure = self.failure.or(messages::conditions(None, self.doom.as_deref()).failure);
         if let Some(report) =
             self.ended.as_mut().filter(|report| report.conditions == StatusConditions::NONE)

@@ -20,7 +20,7 @@ pub const NETWORK_OWNER_LABEL: &str = "cluster.network-of";
 pub struct NetworkOwner {
     pub service: String,
     pub slot: u32,
-    pub attached: NetworkAttachment,
+    pub attachment: NetworkAttachment,
 }
 
 pub struct SharedNetworks(watch::Sender<BTreeMap<TaskId, NetworkOwner>>);
@@ -45,11 +45,11 @@ impl SharedNetworks {
         let by_task = self.0.borrow();
         let owners = by_task.iter().filter(|(_, owner)| owner.service == service);
         let (task, owner) = owners.min_by_key(|(_, owner)| owner.slot != slot)?;
-        Some((*task, owner.attached.clone()))
+        Some((*task, owner.attachment.clone()))
     }
 
     pub fn find_by_task(&self, task: TaskId) -> Option<NetworkAttachment> {
-        self.0.borrow().get(&task).map(|owner| owner.attached.clone())
+        self.0.borrow().get(&task).map(|owner| owner.attachment.clone())
     }
 
     /// Waits until the task's container has exited.
@@ -70,7 +70,10 @@ mod tests {
         let networks = SharedNetworks::default();
         for (task, slot) in [(7, 1), (8, 2)] {
             let attached = NetworkAttachment { netns: None, ip: None, discovery: None };
-            networks.register(TaskId(task), NetworkOwner { service: "vpn".into(), slot, attached });
+            networks.register(
+                TaskId(task),
+                NetworkOwner { service: "vpn".into(), slot, attachment: attached },
+            );
         }
         let owner_for = |slot| networks.find_by_service("vpn", slot).map(|(task, _)| task);
         assert_eq!((owner_for(2), owner_for(9)), (Some(TaskId(8)), Some(TaskId(7))));

@@ -62,12 +62,12 @@ pub struct TaskFacts {
     /// The task's final state was persisted and reported.
     pub finalized: bool,
     /// No load balancer sends new connections to the task, or there is no point in waiting for that.
-    pub withdrawn: bool,
+    pub removed_from_balancers: bool,
     /// The supervisor is no longer waiting for open connections to close.
     pub drained: bool,
     /// The worker is terminating the task immediately, regardless of the desired state: for example, the task is
     /// unhealthy, or the node has been cut off for too long.
-    pub terminating: bool,
+    pub terminating_locally: bool,
     pub stop_phase: StopPhase,
 }
 
@@ -101,7 +101,7 @@ pub fn next_action(goal: TaskGoal, facts: &TaskFacts) -> TaskAction {
     if facts.finalized {
         return next_cleanup_action(goal, facts);
     }
-    let goal = if facts.terminating { goal.max(TaskGoal::Stopped) } else { goal };
+    let goal = if facts.terminating_locally { goal.max(TaskGoal::Stopped) } else { goal };
     match (goal, facts.container) {
         (_, ContainerPhase::Exited) => TaskAction::Finalize,
         (TaskGoal::Ready | TaskGoal::Running, ContainerPhase::Absent) => next_prepare_action(facts),
@@ -127,8 +127,8 @@ fn next_prepare_action(facts: &TaskFacts) -> TaskAction {
 
 fn next_stop_action(facts: &TaskFacts) -> TaskAction {
     match facts.stop_phase {
-        StopPhase::NotSignaled if facts.terminating => TaskAction::Stop,
-        StopPhase::NotSignaled if !facts.withdrawn => TaskAction::AwaitWithdrawal,
+        StopPhase::NotSignaled if facts.terminating_locally => TaskAction::Stop,
+        StopPhase::NotSignaled if !facts.removed_from_balancers => TaskAction::AwaitWithdrawal,
         StopPhase::NotSignaled if !facts.drained => TaskAction::Drain,
         StopPhase::NotSignaled => TaskAction::Stop,
         StopPhase::Signaled | StopPhase::Killed => TaskAction::Wait,

@@ -45,6 +45,8 @@ impl StatusMessage {
         )
     }
 
+    /// Creates the message for a rollout's new task that exited before it passed its readiness conditions (the *gate*),
+    /// or during the monitor time that follows.
     pub fn failed_gate() -> Self {
         Self::new(
             StatusReason::FailedGate,
@@ -85,7 +87,7 @@ impl StatusMessage {
     }
 
     /// Adds the message, if there is one, to the report.
-    pub fn attach(message: Option<Self>, report: StatusReport) -> StatusReport {
+    pub fn add_to_report(message: Option<Self>, report: StatusReport) -> StatusReport {
         let Some(Self { text, conditions }) = message else { return report };
         StatusReport { message: Some(text.into()), conditions, ..report }
     }

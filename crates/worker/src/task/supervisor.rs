@@ -61,20 +61,20 @@ pub enum DesiredTask {
 #[derive(Debug, Default)]
 pub struct RecoveredTask {
     pub container: Option<cluster_runtime::ObservedContainer>,
-    pub attached: Option<NetworkAttachment>,
+    pub network_attachment: Option<NetworkAttachment>,
 }
 
 pub struct TaskSupervisor {
     node: Arc<Node>,
-    shared: Arc<SupervisorContext>,
+    context: Arc<SupervisorContext>,
     task: TaskId,
-    id: ContainerId,
+    container_id: ContainerId,
     desired: watch::Receiver<DesiredTask>,
     /// The latest assignment. It is retained after the task is unassigned, for its grace period and ports.
     assignment: Option<Arc<Assignment>>,
     facts: TaskFacts,
     image: Option<Image>,
-    attached: Option<NetworkAttachment>,
+    network_attachment: Option<NetworkAttachment>,
     /// The task whose network the container joined, if it has no network of its own.
     network_owner: Option<TaskId>,
     exit: Option<ContainerExit>,
@@ -93,7 +93,7 @@ pub struct TaskSupervisor {
     mount_refs: Vec<MountRef>,
     docker_socket: Option<DockerSocketGuard>,
     /// Whether the container was already recreated once to let its volumes be resized.
-    is_recreated: bool,
+    was_recreated_for_resize: bool,
     /// Runs the task's probes, if it has any, while the container is running.
     probe_runner: Option<ProbeRunner>,
     /// The latest result of the probes, or `None` if the task has no probes.
@@ -129,23 +129,23 @@ impl TaskSupervisor {
         };
         let mut supervisor = Self {
             node,
-            shared,
+            context: shared,
             task,
-            id,
+            container_id: id,
             desired,
             assignment,
             facts: TaskFacts {
                 has_image: false,
-                attached: recovered.attached.is_some(),
+                attached: recovered.network_attachment.is_some(),
                 container: ContainerPhase::Absent,
                 finalized: record.ended.is_some(),
-                withdrawn: false,
+                removed_from_balancers: false,
                 drained: false,
-                terminating: record.doom.is_some(),
+                terminating_locally: record.doom.is_some(),
                 stop_phase: StopPhase::NotSignaled,
             },
             image: None,
-            attached: recovered.attached,
+            network_attachment: recovered.network_attachment,
             network_owner: None,
             exit: None,
             started: false,
@@ -157,7 +157,7 @@ impl TaskSupervisor {
             labels: BTreeMap::new(),
             mount_refs: Vec::new(),
             docker_socket: None,
-            is_recreated: false,
+            was_recreated_for_resize: false,
             probe_runner: None,
             is_healthy: None,
             warnings: None,
@@ -176,7 +176,7 @@ impl TaskSupervisor {
 
     #[tracing::instrument(name = "task", skip_all, fields(task_id = %self.task))]
     pub async fn run(mut self) {
-        let task_info = self.shared.task_info.register(self.task);
+        let task_info = self.context.task_info.register(self.task);
         self.initialize().await;
         loop {
             let goal = self.read_goal();
@@ -227,7 +227,7 @@ impl TaskSupervisor {
     async fn initialize(&mut self) {
         if let Some(final_report) = self.record.ended.clone() {
             self.reported_state = final_report.state;
-            self.shared.outbox.put(final_report, ReportUrgency::Immediate);
+            self.context.outbox.put(final_report, ReportUrgency::Immediate);
             return;
         }
         if matches!(self.facts.container, ContainerPhase::Created | ContainerPhase::Running) {
@@ -237,44 +237,44 @@ impl TaskSupervisor {
             ContainerPhase::Running => {
                 let shared_network = self
                     .network_owner
-                    .and_then(|owner| self.shared.shared_networks.find_by_task(owner));
-                self.attached = self
-                    .attached
+                    .and_then(|owner| self.context.shared_networks.find_by_task(owner));
+                self.network_attachment = self
+                    .network_attachment
                     .take()
                     .or(shared_network)
                     .or_else(|| self.host_or_none_attachment());
-                self.facts.attached = self.attached.is_some();
-                match &self.attached {
+                self.facts.attached = self.network_attachment.is_some();
+                match &self.network_attachment {
                     Some(NetworkAttachment { ip: Some(ip), .. }) => {
                         let task = self.task.to_string();
                         self.node
                             .drivers
                             .balancers
-                            .set_local(&task, *ip, self.default_port())
+                            .register_local_task(&task, *ip, self.default_port())
                             .await;
                     }
                     Some(_) => {}
                     None => tracing::warn!("a running container has lost its network"),
                 }
-                if self.facts.terminating {
+                if self.facts.terminating_locally {
                     return;
                 }
                 // The container is already running, so keep retrying a port that is in use.
                 if let Err(error) = self.open_host_ports(true).await {
                     tracing::warn!(%error, "failed to open a host port");
                 }
-                if self.attached.is_some() && self.network_assignment().is_some() {
+                if self.network_attachment.is_some() && self.network_assignment().is_some() {
                     // For an adopted container, the network driver has only the kernel's state. Attach again to restore
                     // the rest.
                     match self
                         .node
                         .drivers
                         .network
-                        .attach(self.id.as_str(), self.network_assignment())
+                        .attach(self.container_id.as_str(), self.network_assignment())
                         .await
                     {
                         Ok(attached) => {
-                            self.attached = Some(attached);
+                            self.network_attachment = Some(attached);
                             self.register_network();
                         }
                         Err(error) => {
@@ -286,7 +286,7 @@ impl TaskSupervisor {
             }
             ContainerPhase::Absent if self.record.created => {
                 let vanished = TaskExit::vanished(self.record.host_has_rebooted());
-                self.finish(vanished, unix_time_ms()).await;
+                self.release_and_report(vanished, unix_time_ms()).await;
             }
             ContainerPhase::Absent => {
                 self.report(ObservedState::Accepted, ReportUrgency::Transient)
@@ -310,8 +310,8 @@ impl TaskSupervisor {
 
     /// Waits for the next event and handles it. Returns false if the worker is shutting down.
     async fn wait_for_event(&mut self) -> bool {
-        let (node, shared) = (self.node.clone(), self.shared.clone());
-        let (id, deadline) = (self.id.clone(), self.stop_deadline);
+        let (node, shared) = (self.node.clone(), self.context.clone());
+        let (id, deadline) = (self.container_id.clone(), self.stop_deadline);
         let is_live =
             matches!(self.facts.container, ContainerPhase::Created | ContainerPhase::Running);
         let exit = async {
@@ -321,8 +321,8 @@ impl TaskSupervisor {
                 std::future::pending().await
             }
         };
-        let owner = self.network_owner.filter(|_| self.is_active());
-        let (is_active, fencing_due) = (self.is_active(), self.fencing_due());
+        let owner = self.network_owner.filter(|_| self.is_running_and_not_stopping());
+        let (is_active, fencing_due) = (self.is_running_and_not_stopping(), self.fencing_due());
         let probe_status = async {
             match &mut self.probe_runner {
                 Some(runner) if is_live => runner.changed().await,
@@ -382,14 +382,14 @@ impl TaskSupervisor {
     /// Waits for an event that may allow the task to start. No new work starts until a manager has confirmed that the
     /// task is still desired. Returns false if the worker is shutting down.
     async fn wait_for_manager(&mut self) -> bool {
-        let shared = self.shared.clone();
+        let shared = self.context.clone();
         let mut session = shared.session.subscribe();
-        let acknowledged = shared.contact.acknowledged.notified();
+        let acknowledged = shared.manager_contact.acknowledged.notified();
         let renewed = shared.volumes.leases.changed.notified();
         tokio::pin!(acknowledged, renewed);
         acknowledged.as_mut().enable();
         renewed.as_mut().enable();
-        // The confirmation may have come in between.
+        // Check again now that the notifications are enabled, because an earlier confirmation would not wake this task.
         if self.may_start() {
             return true;
         }
@@ -422,7 +422,7 @@ impl TaskSupervisor {
         };
         let report =
             StatusReport { readiness, ..StatusReport::new(self.task, state, unix_time_ms()) };
-        self.shared.outbox.put(StatusMessage::attach(message, report), urgency);
+        self.context.outbox.put(StatusMessage::add_to_report(message, report), urgency);
     }
 }
 

@@ -45,6 +45,7 @@ pub struct TrafficSettings {
 pub enum TrafficRequest {
     /// Applies a new set of endpoints.
     Follow(Arc<Endpoints>),
+    /// Replaces the DNS records that the resolver serves.
     #[serde(rename = "know")]
     SetNames(Arc<DnsDirectory>),
     SetLocal {
@@ -106,9 +107,12 @@ pub enum TrafficReply {
 pub struct DesiredTrafficState {
     endpoints: Option<Arc<Endpoints>>,
     pub names: Option<Arc<DnsDirectory>>,
+    /// The addresses of this node's tasks, by task id.
     local: BTreeMap<String, Ipv4Addr>,
     default_ports: BTreeMap<String, u16>,
+    /// The open host ports, by task id.
     host: BTreeMap<String, Vec<HostPort>>,
+    /// The ids of the nodes that were removed from the cluster.
     removed: HashSet<String>,
 }
 

@@ -47,7 +47,7 @@ pub fn run(args: &TrafficArgs) -> anyhow::Result<()> {
     // Otherwise `ps`, `ss` and `clusterctl doctor` would show the process as `exe`.
     nix::sys::prctl::set_name(c"cluster-traffic").context("setting the process name")?;
     telemetry::init(args.log_format, "info")?;
-    panics::record_in_parent_file("traffic");
+    panics::record_in_inherited_file("traffic");
     memory::disable_dumps().context("excluding this process's memory from core dumps")?;
     if let Err(error) = raise_open_file_limit() {
         tracing::warn!(%error, "failed to raise the open file limit");
@@ -97,14 +97,14 @@ impl CompanionService<TrafficKind> for TrafficService {
     async fn start(
         dns_runtime: &Handle,
         settings: &TrafficSettings,
-        inherited: Option<Vec<TcpListener>>,
+        inherited_listeners: Option<Vec<TcpListener>>,
     ) -> anyhow::Result<Self> {
-        let tls = TlsIdentity::new(Identity::load_any_age(&settings.identity)?)?;
+        let tls = TlsIdentity::new(Identity::load_ignoring_expiry(&settings.identity)?)?;
         let node_id = tls.identity().node_id.clone();
         let mut config = MeshConfig::new(node_id, settings.mesh);
         let metrics = config.metrics.clone();
         config.publish_addr = settings.publish;
-        config.worker_socket.clone_from(&settings.worker);
+        config.volume_data_socket.clone_from(&settings.worker);
         config.sends_peer_id = settings.names_senders;
         config.ingress.clone_from(&settings.ingress);
         let scope = Scope::root("traffic");
@@ -116,7 +116,7 @@ impl CompanionService<TrafficKind> for TrafficService {
                 RouterSockets::open(router)?.context("the router of this node is gone")?;
             let (resolver_namespace, resolv_conf) =
                 (namespace.clone(), settings.resolv_conf.clone());
-            let share_ports = inherited.is_some();
+            let share_ports = inherited_listeners.is_some();
             let opened = dns_runtime
                 .spawn(async move {
                     DnsResolver::open(&resolver_namespace, resolv_conf, share_ports).await
@@ -129,10 +129,11 @@ impl CompanionService<TrafficKind> for TrafficService {
                 async move { server.serve().await }
             });
             resolver = Some(opened);
-            config.containers = ContainerDialer::new(settings.bridge, namespace);
+            config.container_dialer = ContainerDialer::new(settings.bridge, namespace);
         }
         let mesh =
-            Mesh::start_with_sockets(config, Arc::new(IdentityTls::new(&tls)), inherited).await;
+            Mesh::start_with_sockets(config, Arc::new(IdentityTls::new(&tls)), inherited_listeners)
+                .await;
         let mesh = mesh.context("field `--mesh-port`: another process may be using it")?;
         let (reloaded, dir) = (tls.clone(), settings.identity.clone());
         scope.spawn_restarting("identity", backoff(), move || {
@@ -158,18 +159,19 @@ impl CompanionService<TrafficKind> for TrafficService {
                 }
             }
             TrafficRequest::SetLocal { task, ip, default_port } => {
-                mesh.set_local(&task, ip);
+                mesh.register_container(&task, ip);
                 if let Some(port) = default_port {
                     mesh.set_default_port(&task, port);
                 }
             }
-            TrafficRequest::RemoveLocal { task } => mesh.remove_local(&task),
-            TrafficRequest::KeepLocal { tasks } => mesh.retain_local(&tasks),
+            TrafficRequest::RemoveLocal { task } => mesh.unregister_container(&task),
+            TrafficRequest::KeepLocal { tasks } => mesh.retain_containers(&tasks),
             TrafficRequest::Unanswered { task } => {
-                return TrafficReply::Count(mesh.unanswered_count(&task));
+                return TrafficReply::Count(mesh.unanswered_connections(&task));
             }
             TrafficRequest::OpenHost { task, ports, insist } => {
                 if let Err(error) = mesh.open_host_ports(&task, &ports, insist).await {
+                    // Remove the ports from the desired state, or a successor process would try to open them.
                     TrafficKind::record(&mut lock(desired), &TrafficRequest::CloseHost { task });
                     return TrafficReply::PortTaken(error);
                 }
@@ -223,7 +225,7 @@ async fn watch_identity(tls: TlsIdentity, dir: PathBuf) {
             continue;
         }
         last = modified;
-        let failure = match Identity::load_any_age(&dir) {
+        let failure = match Identity::load_ignoring_expiry(&dir) {
             Ok(identity) => tls.replace(identity).err().map(|error| error_chain(&error)),
             Err(error) => Some(error_chain(&error)),
         };

@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use crate::real_host::{count_processes, script_task, with_real_host};
 use crate::simulated_host::id;
 
-const DIRECTORY: StorageFormat = StorageFormat { size_bytes: 0, btrfs: false };
+const PLAIN_DIR: StorageFormat = StorageFormat { size_bytes: 0, btrfs: false };
 /// Backups that overflow their target are smaller than restic's pack size of 16 MiB, because restic 0.14 can deadlock
 /// if an upload fails while it queues the last pack.
 const ONE_PACK_MIB: u64 = 15;
@@ -57,18 +57,18 @@ impl BackupFixture {
     }
 
     fn copy_path(&self, epoch: u64) -> PathBuf {
-        self.volumes.node.dirs.parts().join(format!("db-1/1-{epoch}"))
+        self.volumes.node.dirs.parts_dir().join(format!("db-1/1-{epoch}"))
     }
 
     /// Mounts a volume copy as for a task, and returns its data directory.
-    fn open_copy(&self, epoch: u64, format: StorageFormat) -> PathBuf {
-        let claim = self.volumes.mount_refs.acquire(self.copy_path(epoch), 0);
-        let data = image_files::open(&self.volumes.node.file_systems, &claim, format).unwrap();
+    fn mount_copy(&self, epoch: u64, format: StorageFormat) -> PathBuf {
+        let mount_ref = self.volumes.mount_refs.acquire(self.copy_path(epoch), 0);
+        let data = image_files::open(&self.volumes.node.file_systems, &mount_ref, format).unwrap();
         image_files::ensure_data_dir(&data).unwrap();
         data
     }
 
-    fn close_copy(&self, epoch: u64) {
+    fn destroy_copy(&self, epoch: u64) {
         self.volumes.node.file_systems.destroy(&self.copy_path(epoch)).unwrap();
     }
 
@@ -150,7 +150,7 @@ fn snapshot_restores_once_into_every_kind_of_copy() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
-        let data = backups.open_copy(1, BTRFS);
+        let data = backups.mount_copy(1, BTRFS);
         fs::write(data.join("file"), "rows").unwrap();
         chown(&data, Some(70), Some(70)).unwrap();
         let result = backups.run_backup(backups.backup_request(1, stored_copy(1, BTRFS))).await;
@@ -174,15 +174,15 @@ fn snapshot_restores_once_into_every_kind_of_copy() {
             backups.run_backup(backups.backup_request(9, stored_copy(1, BTRFS))).await.error,
             ""
         );
-        assert!(!secondary.data().exists(), "the backup must not promote the second copy");
+        assert!(!secondary.data_path().exists(), "the backup must not promote the second copy");
 
-        for (epoch, format) in [(2, DIRECTORY), (3, EXT4), (4, BTRFS)] {
-            fs::write(backups.open_copy(epoch, format).join("of an earlier try"), "").unwrap();
+        for (epoch, format) in [(2, PLAIN_DIR), (3, EXT4), (4, BTRFS)] {
+            fs::write(backups.mount_copy(epoch, format).join("of an earlier try"), "").unwrap();
             let restored = backups
                 .run_work(backups.restore_work(epoch, stored_copy(epoch, format), ["", ""]))
                 .await;
             assert_eq!(restored.error, "");
-            let data = backups.open_copy(epoch, format);
+            let data = backups.mount_copy(epoch, format);
             assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "{format:?}");
             assert_eq!(fs::read(data.join("file")).unwrap(), b"rows");
             assert_eq!(data.metadata().unwrap().uid(), 70);
@@ -198,13 +198,13 @@ fn snapshot_restores_once_into_every_kind_of_copy() {
         fs::write(backups.copy_path(2).join("file"), "newer rows").unwrap();
         assert_eq!(
             backups
-                .run_work(backups.restore_work(2, stored_copy(2, DIRECTORY), ["", ""]))
+                .run_work(backups.restore_work(2, stored_copy(2, PLAIN_DIR), ["", ""]))
                 .await
                 .error,
             ""
         );
         assert_eq!(fs::read(backups.copy_path(2).join("file")).unwrap(), b"newer rows");
-        [1, 3, 4].into_iter().for_each(|epoch| backups.close_copy(epoch));
+        [1, 3, 4].into_iter().for_each(|epoch| backups.destroy_copy(epoch));
         host.stop_worker(scope).await;
         host
     });
@@ -214,16 +214,16 @@ fn snapshot_restores_once_into_every_kind_of_copy() {
 fn missing_data_evicts_no_backup_and_checks_clean_up() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
-        let leftover = node.data.volumes().backups().join("scratch/9");
+        let leftover = node.data.volumes().backups_dir().join("scratch/9");
         fs::create_dir_all(&leftover).unwrap();
         let backups = BackupFixture::start(&node);
-        fs::write(backups.open_copy(1, DIRECTORY).join("file"), "rows").unwrap();
+        fs::write(backups.mount_copy(1, PLAIN_DIR).join("file"), "rows").unwrap();
         let stopped = pb::BackUpPart {
             stopped: true,
-            ..backups.backup_request(1, stored_copy(1, DIRECTORY))
+            ..backups.backup_request(1, stored_copy(1, PLAIN_DIR))
         };
         assert_eq!(backups.run_backup(stopped).await.backup.unwrap().method, "stopped");
-        fs::write(backups.open_copy(2, EXT4).join("file"), "more rows").unwrap();
+        fs::write(backups.mount_copy(2, EXT4).join("file"), "more rows").unwrap();
         assert_eq!(
             backups.run_backup(backups.backup_request(2, stored_copy(2, EXT4))).await.error,
             ""
@@ -253,7 +253,7 @@ fn missing_data_evicts_no_backup_and_checks_clean_up() {
         fs::remove_dir_all(&target).unwrap();
         let backup_error = backups.run_backup(with_unknown_backup(7, Work::Backup)).await.error;
         assert!(backup_error.contains("mount that storage") && !target.exists(), "{backup_error}");
-        backups.close_copy(2);
+        backups.destroy_copy(2);
         host.stop_worker(scope).await;
         host
     });
@@ -264,22 +264,22 @@ fn recovered_cluster_reads_original_backups_with_separate_retention() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
-        fs::write(backups.open_copy(1, DIRECTORY).join("file"), "rows").unwrap();
+        fs::write(backups.mount_copy(1, PLAIN_DIR).join("file"), "rows").unwrap();
         let recovered = pb::Repository { host: "db-1@7".into(), ..backups.repository() };
         let recovered_request = |ticket, work: Work| pb::BackUpPart {
             work: work.into(),
             repository: Some(recovered.clone()),
-            ..backups.backup_request(ticket, stored_copy(1, DIRECTORY))
+            ..backups.backup_request(ticket, stored_copy(1, PLAIN_DIR))
         };
         assert_eq!(
-            backups.run_backup(backups.backup_request(1, stored_copy(1, DIRECTORY))).await.error,
+            backups.run_backup(backups.backup_request(1, stored_copy(1, PLAIN_DIR))).await.error,
             ""
         );
         assert_eq!(backups.run_backup(recovered_request(2, Work::Verify)).await.error, "");
         let recovered_id =
             backups.run_backup(recovered_request(3, Work::Backup)).await.backup.unwrap().id;
         assert_eq!(
-            backups.run_backup(backups.backup_request(4, stored_copy(1, DIRECTORY))).await.error,
+            backups.run_backup(backups.backup_request(4, stored_copy(1, PLAIN_DIR))).await.error,
             ""
         );
         let (listed, foreign) =
@@ -295,9 +295,9 @@ fn retention_frees_a_full_target_and_keeps_the_newest_backup() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
-        let data = backups.open_copy(1, DIRECTORY);
+        let data = backups.mount_copy(1, PLAIN_DIR);
         // The target is a file system with space for two backups of 9 MiB.
-        let disk = backups.open_copy(2, StorageFormat { size_bytes: 48 << 20, btrfs: false });
+        let disk = backups.mount_copy(2, StorageFormat { size_bytes: 48 << 20, btrfs: false });
         let space = nix::sys::statvfs::statvfs(&disk).unwrap();
         let surplus = space.blocks_available() * space.fragment_size() - (23 << 20);
         fs::write(disk.join("ballast"), vec![1; surplus as usize]).unwrap();
@@ -309,7 +309,7 @@ fn retention_frees_a_full_target_and_keeps_the_newest_backup() {
             let keep = Some(pb::KeepBackups { last, ..Default::default() });
             let request = pb::BackUpPart {
                 keep,
-                ..backups.backup_request(ticket, stored_copy(1, DIRECTORY))
+                ..backups.backup_request(ticket, stored_copy(1, PLAIN_DIR))
             };
             backups.run_backup(request).await.error
         };
@@ -319,7 +319,7 @@ fn retention_frees_a_full_target_and_keeps_the_newest_backup() {
         let error = back_up(4, ONE_PACK_MIB, 1).await;
         assert!(error.ends_with("enlarge the target, or lower --backup-keep"), "{error}");
         assert_eq!(backups.list_backups().await, [("in-use".to_owned(), 10 << 20)]);
-        backups.close_copy(2);
+        backups.destroy_copy(2);
         host.stop_worker(scope).await;
         host
     });
@@ -331,10 +331,10 @@ fn corruption_suspends_retention_until_repository_is_repaired() {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
         let mut random = fs::File::open("/dev/urandom").unwrap().take(1 << 20);
-        let mut file = fs::File::create(backups.open_copy(1, DIRECTORY).join("file")).unwrap();
+        let mut file = fs::File::create(backups.mount_copy(1, PLAIN_DIR).join("file")).unwrap();
         io::copy(&mut random, &mut file).unwrap();
         let run = async |ticket: u64, work: Work| {
-            let request = backups.backup_request(ticket, stored_copy(1, DIRECTORY));
+            let request = backups.backup_request(ticket, stored_copy(1, PLAIN_DIR));
             backups.run_backup(pb::BackUpPart { work: work.into(), ..request }).await
         };
         assert_eq!(run(1, Work::Backup).await.error, "");
@@ -374,12 +374,12 @@ fn verify_clears_damage_marker_although_newest_backup_is_gone() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
-        fs::write(backups.open_copy(1, DIRECTORY).join("file"), "rows").unwrap();
+        fs::write(backups.mount_copy(1, PLAIN_DIR).join("file"), "rows").unwrap();
         let target =
             cluster_restic::RepositoryTarget::new(&backups.repository().address, b"").unwrap();
         let repository = cluster_restic::ResticRepository::new(target, "key");
-        Box::pin(repository.open()).await.unwrap();
-        let marker = cluster_restic::SnapshotLabel {
+        Box::pin(repository.open_or_init()).await.unwrap();
+        let marker = cluster_restic::NewSnapshotMetadata {
             host: "damaged",
             method: "damaged",
             is_set_aside: false,
@@ -389,12 +389,12 @@ fn verify_clears_damage_marker_although_newest_backup_is_gone() {
         let verify = pb::BackUpPart {
             work: Work::Verify.into(),
             newest: "0123abcd".into(),
-            ..backups.backup_request(1, stored_copy(1, DIRECTORY))
+            ..backups.backup_request(1, stored_copy(1, PLAIN_DIR))
         };
         let error = backups.run_backup(verify).await.error;
         assert!(error.contains("no backup 0123abcd"), "{error}");
         assert_eq!(
-            backups.run_backup(backups.backup_request(2, stored_copy(1, DIRECTORY))).await.error,
+            backups.run_backup(backups.backup_request(2, stored_copy(1, PLAIN_DIR))).await.error,
             ""
         );
         assert_eq!(backups.list_backups().await.len(), 1);
@@ -408,7 +408,7 @@ fn backup_and_verify_report_data_larger_than_volume() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
-        let data = backups.open_copy(1, BTRFS);
+        let data = backups.mount_copy(1, BTRFS);
         fs::write(data.join("file"), vec![7; 45 << 20]).unwrap();
         for clone in ["second", "third"] {
             let mut cp = std::process::Command::new("cp");
@@ -427,7 +427,7 @@ fn backup_and_verify_report_data_larger_than_volume() {
             backups.run_backup(backups.backup_request(3, stored_copy(1, BTRFS))).await.error,
             ""
         );
-        backups.close_copy(1);
+        backups.destroy_copy(1);
         host.stop_worker(scope).await;
         host
     });
@@ -438,17 +438,18 @@ fn in_use_backup_forces_rereading_of_recent_files() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
-        let directory = backups.open_copy(1, DIRECTORY).join("base");
+        let directory = backups.mount_copy(1, PLAIN_DIR).join("base");
         let file = directory.join("mapped");
         fs::create_dir(&directory).unwrap();
         fs::write(&file, "rows").unwrap();
         let before = file.metadata().unwrap();
         assert_eq!(
-            backups.run_backup(backups.backup_request(1, stored_copy(1, DIRECTORY))).await.error,
+            backups.run_backup(backups.backup_request(1, stored_copy(1, PLAIN_DIR))).await.error,
             ""
         );
         let after = file.metadata().unwrap();
-        // restic compares the ctime with the one in the previous backup.
+        // The backup must have changed the file's ctime: restic compares it with the previous backup's, and so reads
+        // the file again next time.
         assert_ne!((before.ctime(), before.ctime_nsec()), (after.ctime(), after.ctime_nsec()));
         assert_eq!(before.modified().unwrap(), after.modified().unwrap());
         host.stop_worker(scope).await;

@@ -27,7 +27,7 @@ async fn run_worker(data_dir: &Path, args: &[&str]) -> (i32, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_name_the_field_and_the_fix() {
     let manager = MockManager::start().await;
-    let other = MockManager::start().await;
+    let other_cluster = MockManager::start().await;
     let dir = tempfile::tempdir().unwrap();
     let address = manager.address();
     let valid_token = manager.token(Role::Worker);
@@ -45,7 +45,11 @@ async fn errors_name_the_field_and_the_fix() {
         (&["--generic-resource", "a=1", "--generic-resource", "a=2"], 1, "given twice"),
         (&["--join", &address, "--token", "nonsense"], 1, "not a join token"),
         (&["--join", &address, "--token", &manager.token(Role::Manager)], 1, "--role worker"),
-        (&["--join", &address, "--token", &other.token(Role::Worker)], 1, "another cluster"),
+        (
+            &["--join", &address, "--token", &other_cluster.token(Role::Worker)],
+            1,
+            "another cluster",
+        ),
         (&["--join", &wrong_port, "--token", &valid_token], 1, "does not speak TLS"),
         (&["--join", &address, "--token", &valid_token, "--name", "a b"], 1, "field `--name`"),
         (

@@ -147,7 +147,7 @@ fn slow_start_is_not_treated_as_failure() {
 #[test]
 fn image_healthcheck_applies_after_worker_restart() {
     with_real_host(async |mut host| {
-        *host.image.healthcheck.lock().unwrap() = Some(Healthcheck {
+        *host.images.healthcheck.lock().unwrap() = Some(Healthcheck {
             test: vec!["CMD-SHELL".into(), "test -e /tmp/well || { echo I am ill; false; }".into()],
             interval_ns: 200_000_000,
             retries: 2,
@@ -309,13 +309,20 @@ fn task_is_fenced_when_heartbeats_go_unacknowledged() {
         let stopped = wait_for_exit(1).await;
         let killed = wait_for_exit(2).await;
         // The timeout counts from when the last acknowledged heartbeat was sent.
-        let slack = Duration::from_millis(600);
+        let max_earliness = Duration::from_millis(600);
         // Allowance for delays on a busy host.
-        let late = Duration::from_millis(1500);
-        let bound = Duration::from_secs(2);
-        assert!(stopped + slack > bound && stopped < bound + late, "{stopped:?}");
+        let max_lateness = Duration::from_millis(1500);
+        let stop_after = Duration::from_secs(2);
+        assert!(
+            stopped + max_earliness > stop_after && stopped < stop_after + max_lateness,
+            "{stopped:?}"
+        );
         let grace = Duration::from_secs(1);
-        assert!(killed + slack > bound + grace && killed < bound + grace + late, "{killed:?}");
+        assert!(
+            killed + max_earliness > stop_after + grace
+                && killed < stop_after + grace + max_lateness,
+            "{killed:?}"
+        );
         assert!(is_running(&host, 3).await, "tasks without stop-after keep running");
         for task in [1, 2] {
             let report = session.await_state(&id(task), "lost").await;

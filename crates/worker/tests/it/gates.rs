@@ -7,7 +7,7 @@ use cluster_pb::types::v1::task_conditions::Reason;
 use cluster_runtime::ScriptedExec;
 use cluster_worker::node::simulated::CLOSED_PORT;
 
-use crate::health::{check_probe, edited_task, setup, wait_for_readiness};
+use crate::health::{edited_task, exec_probe, setup, wait_for_readiness};
 use crate::mock_manager::MockSession;
 use crate::simulated_host::{container, id, task};
 
@@ -23,7 +23,7 @@ fn task_with_closed_port(timeout_ms: Option<u64>) -> pb::Assignment {
 /// Returns a task that keeps running when its health check fails, as in an ordinary Compose file.
 fn keep_unhealthy_task(gate: pb::RolloutGate) -> pb::Assignment {
     let task = edited_task(1, |spec| {
-        spec.health = Some(types::Health { liveness: Some(check_probe()), ..Default::default() });
+        spec.health = Some(types::Health { liveness: Some(exec_probe()), ..Default::default() });
         spec.container.as_mut().unwrap().options.get_or_insert_default().keep_unhealthy = true;
     });
     pb::Assignment { gate: Some(gate), ..task }

@@ -28,7 +28,7 @@ pub fn edited_task(number: u64, edit: impl FnOnce(&mut types::TaskSpec)) -> pb::
     task
 }
 
-pub fn check_probe() -> types::Probe {
+pub fn exec_probe() -> types::Probe {
     let command = vec!["/check".to_owned()];
     probe(types::probe::Check::Exec(types::probe::Exec { command }))
 }
@@ -51,7 +51,7 @@ async fn readiness_failure_stops_traffic_and_liveness_failure_stops_task() {
     let (mut session, _) = manager.accept_session().await;
     let probed = edited_task(1, |spec| {
         spec.health = Some(types::Health {
-            liveness: Some(check_probe()),
+            liveness: Some(exec_probe()),
             readiness: Some(probe(tcp_check(number.into()))),
             ..Default::default()
         });
@@ -67,7 +67,10 @@ async fn readiness_failure_stops_traffic_and_liveness_failure_stops_task() {
     let report = session.await_state(&id(1), "failed").await;
     assert_eq!(report.error, "unhealthy: /check: exit code 7: no database");
     // The Docker API redacts the check's output by its position in this message.
-    assert_eq!(cluster_wire::legacy::without_check_output(&report.error), "unhealthy: /check: exit code 7");
+    assert_eq!(
+        cluster_wire::legacy::strip_health_check_output(&report.error),
+        "unhealthy: /check: exit code 7"
+    );
     assert_eq!(report.exit_code, Some(143));
     host.stop_worker(scope).await;
 }
@@ -107,7 +110,7 @@ async fn unhealthy_task_stays_unhealthy_across_worker_restart() {
         let container = spec.container.as_mut().unwrap();
         container.entrypoint = vec!["stubborn".into()];
         container.stop_grace_period_ms = Some(60_000);
-        spec.health = Some(types::Health { liveness: Some(check_probe()), ..Default::default() });
+        spec.health = Some(types::Health { liveness: Some(exec_probe()), ..Default::default() });
     });
     session.assign(10, true, vec![ignores_stop]).await;
     wait_for_readiness(&mut session, true).await;
@@ -271,7 +274,8 @@ async fn unwritable_assignments_block_task_starts_and_stops() {
     host.stop_worker(scope).await;
 }
 
-/// The disk is unwritable and has lost the assignments. Reporting a running task as lost would cause it to run twice.
+/// The disk is unwritable and has lost the assignments. The running task must not be reported as lost, because the
+/// managers would then start a replacement while it still runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn running_task_is_not_reported_lost_on_disk_error() {
     let (mut manager, mut host) = setup().await;

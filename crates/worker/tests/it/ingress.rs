@@ -52,7 +52,8 @@ async fn wait_for_ingress_error(
 }
 
 async fn has_metric(fixture: &IngressFixture, matches: impl Fn(&str) -> bool) -> bool {
-    let metrics = tokio::process::Command::from(fixture.command()).arg("metrics").output().await;
+    let metrics =
+        tokio::process::Command::from(fixture.worker_command()).arg("metrics").output().await;
     String::from_utf8(metrics.unwrap().stdout).unwrap().lines().any(matches)
 }
 
@@ -127,9 +128,9 @@ fn ingress_runs_unprivileged_and_isolated_from_host() {
             fs::read_to_string(format!("/sys/fs/cgroup{cgroup}/memory.max")).or_else(|_| {
                 fs::read_to_string(format!("/sys/fs/cgroup/memory{cgroup}/memory.limit_in_bytes"))
             });
-        let eighth = cluster_worker::node::description::capacity().memory_bytes / 8;
+        let eighth_of_memory = cluster_worker::node::description::capacity().memory_bytes / 8;
         let limit: u64 = limit.unwrap().trim().parse().unwrap();
-        assert!(limit.abs_diff(eighth.max(128 << 20)) < 1 << 20, "{limit}");
+        assert!(limit.abs_diff(eighth_of_memory.max(128 << 20)) < 1 << 20, "{limit}");
     });
 }
 
@@ -153,13 +154,13 @@ fn ports_and_keys_are_held_only_while_routes_exist() {
         let mut published = pb::Endpoints { ingress: None, ..fixture.routed_endpoints() };
         published.services[0].ports =
             vec![types::PortSpec { published: 80, target: 80, ..Default::default() }];
-        let last = tokio::spawn(http_request(HTTP_ADDRESS, "GET /last"));
+        let last_request = tokio::spawn(http_request(HTTP_ADDRESS, "GET /last"));
         wait_until("a request is in flight", async || has_requests_in_flight(fixture, 1).await)
             .await;
         fixture.send_endpoints(&mut session, published).await;
         TcpStream::connect(HTTP_ADDRESS).await.unwrap();
         assert!(TcpStream::connect("127.0.0.1:443").await.is_err());
-        assert_hello(last.await.unwrap());
+        assert_hello(last_request.await.unwrap());
         wait_until("the process and its keys are gone", async || {
             !is_running(pid) && !file.exists()
         })
@@ -233,7 +234,7 @@ fn https_works_after_host_reboot_without_managers() {
         })
         .await;
         fixture.kill_worker();
-        assert!(fixture.command().arg("stop-traffic").status().unwrap().success());
+        assert!(fixture.worker_command().arg("stop-traffic").status().unwrap().success());
         wait_until("the ports are free", async || TcpStream::connect(HTTP_ADDRESS).await.is_err())
             .await;
 
@@ -316,7 +317,7 @@ fn webhooks_load_reports_and_access_log_reach_manager() {
 #[test]
 fn route_defaults_to_image_port_and_requests_delay_stop() {
     with_real_host(async |mut host| {
-        *host.image.exposed.lock().unwrap() = vec!["7/tcp".into(), "53/udp".into()];
+        *host.images.exposed_ports.lock().unwrap() = vec!["7/tcp".into(), "53/udp".into()];
         let scope = host.start_worker().await;
         let (mut session, _) = host.manager.accept_session().await;
         let task = pb::Assignment {
@@ -329,7 +330,7 @@ fn route_defaults_to_image_port_and_requests_delay_stop() {
         // The route is added after both the worker and the load balancer have restarted.
         host.stop_worker(scope).await;
         drop(session);
-        host.mesh.remove_local(&id(1));
+        host.mesh.unregister_container(&id(1));
         let scope = host.start_worker().await;
         let (mut session, _) = host.manager.accept_session().await;
         session.await_state(&id(1), "running").await;

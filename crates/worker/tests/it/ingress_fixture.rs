@@ -32,7 +32,7 @@ pub struct IngressFixture {
     bin_dir: tempfile::TempDir,
     worker: Option<Child>,
     peer_mesh: Mesh,
-    version: u64,
+    endpoints_version: u64,
 }
 
 /// Runs `test` on a fresh node, which is removed afterwards.
@@ -57,7 +57,7 @@ impl IngressFixture {
         let config = MeshConfig::new(OTHER_NODE, "127.0.0.1:0".parse().unwrap());
         let peer_mesh = Mesh::start(config, tls).await.unwrap();
         let task = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        peer_mesh.set_local("t1", Ipv4Addr::LOCALHOST);
+        peer_mesh.register_container("t1", Ipv4Addr::LOCALHOST);
         peer_mesh.set_default_port("t1", task.local_addr().unwrap().port());
         let (task_id, node_id) = ("t1".to_owned(), OTHER_NODE.to_owned());
         let backends = vec![Backend {
@@ -79,7 +79,7 @@ impl IngressFixture {
         let bin_dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         fs::hard_link(WORKER_BINARY, bin_dir.path().join("cluster-worker")).unwrap();
         fs::hard_link(SHIM_BINARY, bin_dir.path().join("cluster-shim")).unwrap();
-        Self { manager, dir, bin_dir, worker: None, peer_mesh, version: 0 }
+        Self { manager, dir, bin_dir, worker: None, peer_mesh, endpoints_version: 0 }
     }
 
     /// Replaces the worker binary with an identical copy, as a package upgrade would.
@@ -93,7 +93,7 @@ impl IngressFixture {
         format!("/cluster-test{}", self.dir.path().file_name().unwrap().display())
     }
 
-    pub fn command(&self) -> Command {
+    pub fn worker_command(&self) -> Command {
         let mut command = Command::new(self.bin_dir.path().join("cluster-worker"));
         command
             .env("CLUSTER_WORKER_DATA_DIR", self.dir.path())
@@ -104,7 +104,7 @@ impl IngressFixture {
     }
 
     pub async fn start_worker(&mut self) -> MockSession {
-        let mut command = self.command();
+        let mut command = self.worker_command();
         // With a non-default bridge, the worker needs no router. With a non-loopback advertise address, it listens on
         // all addresses.
         command.args(["--bridge", "door0", "--advertise", "192.0.2.1", "--name", "w"]);
@@ -153,11 +153,14 @@ impl IngressFixture {
 
     /// Sends the endpoints and waits until the worker has acknowledged them.
     pub async fn send_endpoints(&mut self, session: &mut MockSession, endpoints: pb::Endpoints) {
-        self.version += 1;
+        self.endpoints_version += 1;
         session
-            .send(ToWorker::Endpoints(pb::Endpoints { version: self.version, ..endpoints }))
+            .send(ToWorker::Endpoints(pb::Endpoints {
+                version: self.endpoints_version,
+                ..endpoints
+            }))
             .await;
-        session.await_endpoints_ack(self.version).await;
+        session.await_endpoints_ack(self.endpoints_version).await;
     }
 
     /// Returns the PID of the current ingress process.
@@ -170,7 +173,7 @@ impl IngressFixture {
 impl Drop for IngressFixture {
     fn drop(&mut self) {
         self.kill_worker();
-        let _ = self.command().arg("stop-containers").output();
+        let _ = self.worker_command().arg("stop-containers").output();
         for hierarchy in fs::read_dir("/sys/fs/cgroup").unwrap().flatten() {
             let _ =
                 fs::remove_dir(format!("{}{}", hierarchy.path().display(), self.cgroup_parent()));

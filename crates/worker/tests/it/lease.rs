@@ -14,6 +14,7 @@ use cluster_runtime::lease;
 use crate::mock_manager::{MockManager, MockSession};
 use crate::simulated_host::{SimulatedHost, id, task};
 
+/// Identifies the database volume's data on this node.
 fn part_copy() -> Option<pb::PartCopy> {
     Some(pb::PartCopy { volume: "db".into(), volume_id: 7, part: "1".into(), epoch: 1 })
 }
@@ -33,7 +34,8 @@ fn lease_file(host: &SimulatedHost) -> PathBuf {
     host.dir.path().join("memory/leases/db-7-1-1")
 }
 
-/// Runs the database until its lease is armed, stops the worker, and backdates the lease's last renewal by `age_ms`.
+/// Runs the database until its lease is armed (the lease file exists), stops the worker, and backdates the lease's last
+/// renewal by `age_ms`.
 async fn with_lease_age(age_ms: u64) -> (MockManager, SimulatedHost) {
     let mut manager = MockManager::start().await;
     let mut host = SimulatedHost::new(&manager);

@@ -69,7 +69,7 @@ fn usage_metrics_are_accurate_within_5_percent() {
         session.assign(10, true, vec![idle_task(1, |spec| spec.limits = Some(limits))]).await;
         session.await_state(&id(1), "running").await;
         let mut usage_rx = stats.subscribe();
-        stats.watch_for(Duration::from_secs(60));
+        stats.sample_faster_for(Duration::from_secs(60));
         scope.spawn("measure", OnError::Log, stats.clone().run());
         usage_rx.changed().await.unwrap();
         let mut samples = vec![ResourceUsage::clone(&usage_rx.borrow_and_update())];
@@ -237,7 +237,7 @@ async fn metrics_skip_hung_traffic_process_and_disabled_host_metrics() {
     let mut host = SimulatedHost::new(&manager);
     let (scope, node) = host.start_with_node(&[manager.address()]).await;
     std::fs::create_dir_all(node.data.run_dir()).unwrap();
-    let (traffic, _link) = crate::traffic::start_configured(node.data.run_dir()).await;
+    let (traffic, _link) = crate::traffic::start_configured_process(node.data.run_dir()).await;
     let stats = StatsCollector::new(node, TaskInfoMap::default(), false);
 
     let text = stats.render().await;

@@ -123,7 +123,7 @@ async fn node_with_expired_certificate_recovers_its_identity() {
     let (mut session, _) = manager.accept_session().await;
     session.assign(10, true, vec![task(1, "running")]).await;
     session.await_state(&id(1), "running").await;
-    assert_eq!(manager.recoveries(), 1);
+    assert_eq!(manager.identity_recoveries(), 1);
     let stored = Identity::load(host.dir.path()).unwrap();
     assert_eq!(stored.node_id, "00000000000w1");
     host.stop_worker(scope).await;
@@ -153,7 +153,7 @@ async fn ca_rotation_is_confirmed_while_tasks_keep_running() {
     assert_eq!(manager.confirmed_cas(), [digests]);
     let stored = Identity::load(host.dir.path()).unwrap();
     assert!(
-        stored.knew_ca(host.dir.path(), &before[0]),
+        stored.has_trusted_ca(host.dir.path(), &before[0]),
         "tokens of the old CA are still recognized"
     );
     // A removed node is denied from then on.

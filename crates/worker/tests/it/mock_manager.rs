@@ -113,6 +113,7 @@ impl MockSession {
         .await
     }
 
+    /// Sends assignments. With `full`, they replace all earlier assignments; otherwise they are an incremental update.
     pub async fn assign(&mut self, version: u64, full: bool, tasks: Vec<pb::Assignment>) {
         self.send_assignments(version, full, tasks, Vec::new()).await;
     }
@@ -169,10 +170,10 @@ struct MockState {
     /// Whether heartbeats are acknowledged.
     acks_heartbeats: AtomicBool,
     log_lines: Mutex<Vec<pb::LogLine>>,
-    published: tokio::sync::Notify,
+    logs_published: tokio::sync::Notify,
     /// The node name and CSR of each join request. A request succeeds only when it is retried.
     joins: Mutex<Vec<(String, Vec<u8>)>>,
-    recoveries: AtomicUsize,
+    identity_recoveries: AtomicUsize,
     confirmed_cas: Mutex<Vec<Vec<String>>>,
     /// The CA that replaces `ca`, and the cross-signed chain that links it to `ca`.
     next_ca: Mutex<Option<(ClusterCa, String)>>,
@@ -198,9 +199,9 @@ impl MockManager {
             sessions: sender,
             acks_heartbeats: AtomicBool::new(true),
             log_lines: Mutex::default(),
-            published: tokio::sync::Notify::new(),
+            logs_published: tokio::sync::Notify::new(),
             joins: Mutex::default(),
-            recoveries: AtomicUsize::new(0),
+            identity_recoveries: AtomicUsize::new(0),
             confirmed_cas: Mutex::default(),
             next_ca: Mutex::default(),
         });
@@ -233,8 +234,8 @@ impl MockManager {
     }
 
     /// Returns how often a node with an expired certificate was readmitted.
-    pub fn recoveries(&self) -> usize {
-        self.shared.recoveries.load(Ordering::SeqCst)
+    pub fn identity_recoveries(&self) -> usize {
+        self.shared.identity_recoveries.load(Ordering::SeqCst)
     }
 
     /// Returns the CA digests of each trust confirmation that a node has sent.
@@ -283,7 +284,7 @@ impl MockManager {
     pub async fn await_log_lines(&self, count: usize) -> Vec<pb::LogLine> {
         let enough = async {
             loop {
-                let published = self.shared.published.notified();
+                let published = self.shared.logs_published.notified();
                 if self.shared.log_lines.lock().unwrap().len() >= count {
                     return self.shared.log_lines.lock().unwrap().clone();
                 }
@@ -407,7 +408,7 @@ impl pb::dispatcher_server::Dispatcher for MockService {
         let mut stream = request.into_inner();
         while let Some(message) = stream.message().await? {
             self.0.log_lines.lock().unwrap().extend(message.lines);
-            self.0.published.notify_waiters();
+            self.0.logs_published.notify_waiters();
         }
         Ok(Response::new(pb::PublishLogsResponse {}))
     }
@@ -473,7 +474,7 @@ impl ca::ca_server::Ca for MockService {
         let leaf =
             LeafCertificate::verify(&request.certificate, ca_pem, &message, &request.signature)
                 .map_err(|error| Status::unauthenticated(error.to_string()))?;
-        self.0.recoveries.fetch_add(1, Ordering::SeqCst);
+        self.0.identity_recoveries.fetch_add(1, Ordering::SeqCst);
         Ok(Response::new(self.sign(&request.csr_der, &leaf.subject)?))
     }
 

@@ -33,21 +33,21 @@ const TASKS_SOCKET: &str = "tasks.sock";
 pub struct RealHost {
     pub manager: MockManager,
     pub runtime: Arc<dyn Runtime>,
-    pub image: Arc<BusyboxImages>,
+    pub images: Arc<BusyboxImages>,
     pub mesh: Mesh,
     /// The runtime's test environment, which provides the image and removes the containers afterwards.
     bench: Arc<EmbeddedBench>,
     dir: tempfile::TempDir,
     drivers: NodeDrivers,
     tls: TlsIdentity,
-    boot: u64,
+    boot_count: u64,
 }
 
 /// An image provider that resolves every reference to busybox.
 pub struct BusyboxImages {
     layers: Vec<PathBuf>,
     pub healthcheck: Mutex<Option<Healthcheck>>,
-    pub exposed: Mutex<Vec<String>>,
+    pub exposed_ports: Mutex<Vec<String>>,
 }
 
 #[async_trait]
@@ -58,8 +58,8 @@ impl ImageProvider for BusyboxImages {
         _progress: watch::Sender<PullProgress>,
     ) -> Result<Image, cluster_image::ImageError> {
         let healthcheck = self.healthcheck.lock().unwrap().clone();
-        let exposed_ports = self.exposed.lock().unwrap().clone();
-        let mut image = Image::detached(
+        let exposed_ports = self.exposed_ports.lock().unwrap().clone();
+        let mut image = Image::without_layers(
             reference.clone(),
             ImageConfig { healthcheck, exposed_ports, ..Default::default() },
         );
@@ -113,12 +113,12 @@ impl RealHost {
     async fn new() -> Self {
         let manager = MockManager::start().await;
         let dir = tempfile::tempdir().unwrap();
-        let bench = Arc::new(EmbeddedBench::prepare(SHIM_BINARY, OciBackend::default()));
+        let bench = Arc::new(EmbeddedBench::new_unopened(SHIM_BINARY, OciBackend::default()));
         let runtime = bench.reopen();
         let image = Arc::new(BusyboxImages {
             layers: bench.image().layers,
             healthcheck: Mutex::default(),
-            exposed: Mutex::default(),
+            exposed_ports: Mutex::default(),
         });
         let bridge = Bridge::ensure(BridgeConfig::new(dir.path().join("netns"))).await.unwrap();
         let id = "00000000000w1";
@@ -134,7 +134,7 @@ impl RealHost {
             balancers: Arc::new(InProcessMesh(mesh.clone())),
             file_systems: Arc::new(cluster_worker::volumes::image_files(DataDir::new(dir.path()))),
         };
-        Self { manager, runtime, image, mesh, bench, dir, drivers, tls, boot: 0 }
+        Self { manager, runtime, images: image, mesh, bench, dir, drivers, tls, boot_count: 0 }
     }
 
     /// Returns the socket through which the test connects to tasks, as ingress does.
@@ -148,12 +148,12 @@ impl RealHost {
 
     /// Starts a worker, and also returns its node state.
     pub async fn start_with_node(&mut self) -> (Scope, Arc<Node>) {
-        self.boot += 1;
+        self.boot_count += 1;
         let managers = [self.manager.address()];
         simulated_host::start_with_node(
             self.dir.path(),
             &self.tls,
-            self.boot,
+            self.boot_count,
             &managers,
             self.drivers.clone(),
         )
@@ -162,12 +162,12 @@ impl RealHost {
 
     /// Starts a worker, and also returns its stats collector, which is not sampling yet.
     pub async fn start_with_stats(&mut self) -> (Scope, StatsCollector) {
-        self.boot += 1;
+        self.boot_count += 1;
         let (managers, drivers) = ([self.manager.address()], self.drivers.clone());
         let (scope, worker) = simulated_host::start_with_handle(
             self.dir.path(),
             &self.tls,
-            self.boot,
+            self.boot_count,
             &managers,
             drivers,
         )
@@ -177,12 +177,12 @@ impl RealHost {
 
     /// Starts a worker that cannot reach any manager.
     pub async fn start_without_manager(&mut self) -> Scope {
-        self.boot += 1;
+        self.boot_count += 1;
         let managers = ["127.0.0.1:9".to_owned()];
         simulated_host::start_worker(
             self.dir.path(),
             &self.tls,
-            self.boot,
+            self.boot_count,
             &managers,
             self.drivers.clone(),
         )

@@ -236,14 +236,14 @@ async fn matching_assignment_digest_avoids_a_full_set() {
     let (mut manager, mut host) = setup().await;
     let scope = host.start_worker(&[manager.address()]).await;
     let (mut session, hello) = manager.accept_session().await;
-    assert_eq!(hello.held, digest(&[]));
+    assert_eq!(hello.held, assignment_digest(&[]));
     session.assign(10, true, vec![task(1, "running")]).await;
     session.await_state(&id(1), "running").await;
     host.stop_worker(scope).await;
 
     let scope = host.start_worker(&[manager.address()]).await;
     let (mut session, hello) = manager.accept_session().await;
-    assert_eq!(hello.held, digest(&[1]));
+    assert_eq!(hello.held, assignment_digest(&[1]));
     session.confirm_assignments(11).await;
     // The worker reuses the spec of a task that it already holds.
     let mut next = task(2, "running");
@@ -255,7 +255,7 @@ async fn matching_assignment_digest_avoids_a_full_set() {
 }
 
 /// Returns the assignment digest for these tasks with the desired state `running`.
-fn digest(numbers: &[u64]) -> Vec<u8> {
+fn assignment_digest(numbers: &[u64]) -> Vec<u8> {
     let held = |number| AssignmentState::from_pb(&task(number, "running")).unwrap();
     assignment_state::digest(numbers.iter().map(|number| (TaskId(*number), held(*number))))
 }
@@ -295,16 +295,17 @@ async fn rejected_task_is_not_retried_after_restart() {
     let (mut manager, mut host) = setup().await;
     let scope = host.start_worker(&[manager.address()]).await;
     let (mut session, _) = manager.accept_session().await;
-    let mut bad = task(1, "running");
-    bad.spec.as_mut().unwrap().container.as_mut().unwrap().image = "missing.invalid/x".into();
-    session.assign(10, true, vec![bad.clone()]).await;
+    let mut unpullable_task = task(1, "running");
+    unpullable_task.spec.as_mut().unwrap().container.as_mut().unwrap().image =
+        "missing.invalid/x".into();
+    session.assign(10, true, vec![unpullable_task.clone()]).await;
     session.await_state_unacked(&id(1), "rejected").await;
     host.stop_worker(scope).await;
     drop(session);
     let scope = host.start_worker(&[manager.address()]).await;
     let (mut session, _) = manager.accept_session().await;
-    bad.spec = task(1, "running").spec;
-    session.assign(11, true, vec![bad]).await;
+    unpullable_task.spec = task(1, "running").spec;
+    session.assign(11, true, vec![unpullable_task]).await;
     session.await_state(&id(1), "rejected").await;
     assert!(host.containers().await.is_empty());
     host.stop_worker(scope).await;
@@ -348,7 +349,7 @@ async fn fifty_tasks_start_concurrently() {
     let (mut manager, mut host) = setup().await;
     // Instantaneous starts would not overlap.
     host.runtime.set_script(SimulationScript {
-        start_time: Duration::from_millis(200),
+        start_duration: Duration::from_millis(200),
         ..SimulationScript::default()
     });
     let scope = host.start_worker(&[manager.address()]).await;

@@ -54,8 +54,10 @@ async fn exit_status(runtime: &EmbeddedRuntime, name: &str) -> ContainerExit {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_container_gets_its_stop_signal_and_grace_period() {
-    let bench =
-        EmbeddedBench::prepare(env!("CARGO_BIN_EXE_cluster-worker-shim"), OciBackend::default());
+    let bench = EmbeddedBench::new_unopened(
+        env!("CARGO_BIN_EXE_cluster-worker-shim"),
+        OciBackend::default(),
+    );
     // Use the build directory, because hard links cannot cross file systems.
     let built = Path::new(env!("CARGO_BIN_EXE_cluster-worker")).parent().unwrap();
     let dir = tempfile::tempdir_in(built).unwrap();
@@ -66,14 +68,14 @@ async fn each_container_gets_its_stop_signal_and_grace_period() {
     let config = EmbeddedConfig { run_dir: run.join("shim"), ..bench.config().clone() };
     let runtime = EmbeddedRuntime::open(config.clone()).unwrap();
 
-    let log = |signal: &str| format!("echo {signal} >> /out/$NAME");
+    let log_command = |signal: &str| format!("echo {signal} >> /out/$NAME");
     let graceful = format!(
         "trap '{}' TERM; trap '{}; sleep 1; {}; exit 0' INT",
-        log("TERM"),
-        log("INT"),
-        log("clean")
+        log_command("TERM"),
+        log_command("INT"),
+        log_command("clean")
     );
-    let ignores_term = format!("trap '{}' TERM", log("TERM"));
+    let ignores_term = format!("trap '{}' TERM", log_command("TERM"));
     let specs = [
         container_spec(
             &bench,
@@ -86,9 +88,9 @@ async fn each_container_gets_its_stop_signal_and_grace_period() {
     for spec in &specs {
         runtime.create(spec).await.unwrap();
         runtime.start(&spec.id).await.unwrap();
-        let up = bench.scratch_dir().join(format!("{}.up", spec.id));
+        let ready_marker = bench.scratch_dir().join(format!("{}.up", spec.id));
         let started = Instant::now();
-        while !up.exists() {
+        while !ready_marker.exists() {
             assert!(
                 started.elapsed() < crate::mock_manager::HANG_TIMEOUT,
                 "{} does not start",

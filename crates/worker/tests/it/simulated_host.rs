@@ -26,7 +26,7 @@ pub struct SimulatedHost {
     pub balancers: Arc<SimulatedBalancers>,
     drivers: NodeDrivers,
     pub tls: TlsIdentity,
-    boot: u64,
+    boot_count: u64,
 }
 
 /// Starts a worker on the given drivers. Dropping the scope stops the worker.
@@ -65,11 +65,11 @@ pub async fn start_with_handle(
     let runtime = "simulated";
     let config = WorkerConfig {
         ingress: None,
-        node_metrics: true,
+        export_host_metrics: true,
         data: DataDir::new(dir),
         tls: tls.clone(),
-        member: MemberRecord { name: "w".into(), boot, managers: Vec::new() },
-        join: managers.to_vec(),
+        member: MemberRecord { name: "w".into(), start_count: boot, managers: Vec::new() },
+        join_addresses: managers.to_vec(),
         description: description::describe_node(
             address,
             7101,
@@ -107,19 +107,21 @@ impl SimulatedHost {
             runtime,
             balancers,
             tls: TlsIdentity::new(manager.issue_identity("00000000000w1", age, validity)).unwrap(),
-            boot: 0,
+            boot_count: 0,
         }
     }
 
     /// Starts a worker on this host. Dropping the scope stops the worker.
     pub async fn start_worker(&mut self, managers: &[String]) -> Scope {
-        self.boot += 1;
-        start_worker(self.dir.path(), &self.tls, self.boot, managers, self.drivers.clone()).await
+        self.boot_count += 1;
+        start_worker(self.dir.path(), &self.tls, self.boot_count, managers, self.drivers.clone())
+            .await
     }
 
     pub async fn start_with_node(&mut self, managers: &[String]) -> (Scope, Arc<Node>) {
-        self.boot += 1;
-        start_with_node(self.dir.path(), &self.tls, self.boot, managers, self.drivers.clone()).await
+        self.boot_count += 1;
+        start_with_node(self.dir.path(), &self.tls, self.boot_count, managers, self.drivers.clone())
+            .await
     }
 
     pub async fn stop_worker(&self, scope: Scope) {
@@ -143,6 +145,7 @@ impl SimulatedHost {
     }
 }
 
+/// Returns the id of the task with this number, as it appears in protobuf messages.
 pub fn id(task: u64) -> String {
     TaskId(task).to_string()
 }
@@ -151,6 +154,7 @@ pub fn container(task: u64) -> ContainerId {
     ContainerId::new(id(task)).unwrap()
 }
 
+/// Returns an assignment of the service `web` with the given task number and desired state.
 pub fn task(number: u64, desired: &str) -> pb::Assignment {
     pb::Assignment {
         task_id: id(number),

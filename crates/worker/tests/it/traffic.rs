@@ -75,7 +75,7 @@ async fn request(stream: &mut UnixStream, content: Value) -> Value {
 }
 
 /// Starts and configures a traffic process, and returns it with its control connection.
-pub async fn start_configured(dir: &Path) -> (Child, UnixStream) {
+pub async fn start_configured_process(dir: &Path) -> (Child, UnixStream) {
     let ca = ClusterCa::create("testcluster", now_unix()).unwrap();
     let cluster_id = ca.cluster_id().to_owned();
     let subject = Subject { role: Role::Worker, node_id: "n1".into(), cluster_id };
@@ -97,7 +97,7 @@ async fn metrics_count_a_connection_through_a_host_port() {
     let (code, _, error) = run_command("metrics", dir.path());
     assert!(code == 1 && error.contains("traffic.sock"), "{code}: {error}");
 
-    let (_process, mut stream) = start_configured(dir.path()).await;
+    let (_process, mut stream) = start_configured_process(dir.path()).await;
     assert!(request(&mut stream, json!("dance")).await["refused"].is_string());
 
     // The task listens on another loopback address, so the same port number is free to be published.

@@ -100,8 +100,8 @@ impl FileSystems for WorkerDisk {
         SimulatedFileSystems.copy_files(from, to).await
     }
 
-    fn create(&self, subvolume: &Path) -> io::Result<()> {
-        SimulatedFileSystems.create(subvolume)
+    fn create_subvolume(&self, subvolume: &Path) -> io::Result<()> {
+        SimulatedFileSystems.create_subvolume(subvolume)
     }
 
     fn snapshot(&self, from: &Path, to: &Path, writable: bool) -> io::Result<()> {
@@ -113,10 +113,10 @@ impl FileSystems for WorkerDisk {
         Ok(())
     }
 
-    fn delete(&self, subvolume: &Path) -> io::Result<()> {
+    fn delete_subvolume(&self, subvolume: &Path) -> io::Result<()> {
         // The inode numbers of the deleted files may be reused.
         self.mark_synced(subvolume);
-        SimulatedFileSystems.delete(subvolume)
+        SimulatedFileSystems.delete_subvolume(subvolume)
     }
 
     fn reclaim(&self, copy: &Path) -> io::Result<()> {
@@ -157,7 +157,7 @@ impl SnapshotTransport for WorkerDisk {
         received
     }
 
-    async fn has_failed(&self, copy: &Path) -> bool {
-        SimulatedTransport.has_failed(copy).await
+    async fn has_disk_failed(&self, copy: &Path) -> bool {
+        SimulatedTransport.has_disk_failed(copy).await
     }
 }

@@ -24,7 +24,7 @@ impl WriteHistory {
         workers: &[WorkerHost],
     ) -> Result<(), InvariantViolation> {
         for (volume_name, volume, name, part, _) in state.transfers() {
-            let copy = volume.copy(volume_name, name, part.epoch);
+            let copy = volume.part_copy(volume_name, name, part.epoch);
             let history = self.parts.get(&(volume_name.to_owned(), name));
             if history.is_some_and(|recorded| recorded.head > 0)
                 && !has_durable_copy(state, workers, part.home, &copy)
@@ -59,7 +59,12 @@ impl WriteHistory {
                     })
                 };
                 let has_epoch = |node, epoch| {
-                    has_durable_copy(state, workers, node, &volume.copy(volume_name, *name, epoch))
+                    has_durable_copy(
+                        state,
+                        workers,
+                        node,
+                        &volume.part_copy(volume_name, *name, epoch),
+                    )
                 };
                 if !has_epoch(part.home, part.epoch) {
                     return violation(
@@ -109,7 +114,7 @@ fn has_durable_copy(state: &State, workers: &[WorkerHost], node: NodeId, copy: &
 fn stored_writes(workers: &[WorkerHost]) -> BTreeSet<(PartKey, usize)> {
     let volumes = workers
         .iter()
-        .flat_map(|worker| sorted_entries(&DataDir::new(&worker.dir).volumes().parts()));
+        .flat_map(|worker| sorted_entries(&DataDir::new(&worker.dir).volumes().parts_dir()));
     let copies = volumes.flat_map(|volume| sorted_entries(&volume));
     let mut stored = BTreeSet::new();
     for copy in copies {

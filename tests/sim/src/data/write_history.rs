@@ -227,7 +227,7 @@ pub(super) fn parse_copy_path(copy: &Path) -> Option<(PartKey, u64)> {
 /// copy's node is still a member. No run disables second copies, so this is always a violation.
 fn dropped_complete_copy(state: &State, before: &Part, part: &Part) -> bool {
     let Some(old) = &before.second else { return false };
-    let is_home_up = state.node(before.home).is_some() && !state.is_down(before.home);
+    let is_home_up = state.node(before.home).is_some() && !state.is_node_down(before.home);
     let is_planned = is_home_up && state.node(old.node).is_some() && old.takeover.is_none();
     let has_copy = part.second.as_ref().is_some_and(SecondCopy::has_complete_data);
     is_planned && old.has_complete_data() && !has_copy

@@ -95,7 +95,7 @@ impl Simulation {
             }
             Fault::SlowDisk { manager, latency_ms, for_ms } => {
                 let at = after(for_ms);
-                self.managers[manager].disk.sim().slow_down(Duration::from_millis(latency_ms));
+                self.managers[manager].disk.sim().set_latency(Duration::from_millis(latency_ms));
                 self.heal_schedule.add(at, HealAction::Disk(manager));
             }
             Fault::SyncFails { manager, down_ms } => {
@@ -167,7 +167,11 @@ impl Simulation {
             ),
             Fault::SlowRuntime { worker, create_ms, for_ms } => {
                 let create_time = Duration::from_millis(create_ms);
-                (worker, SimulationScript { create_time, ..default_script }, for_ms)
+                (
+                    worker,
+                    SimulationScript { create_duration: create_time, ..default_script },
+                    for_ms,
+                )
             }
             Fault::ContainerExits { worker, code } => {
                 return self.exit_random_container(worker, code);
@@ -235,8 +239,8 @@ impl Simulation {
         }
         let loss = match self.rng.in_range(0..3) {
             0 => WriteLoss::All,
-            1 => WriteLoss::After(self.rng.index(4096)),
-            _ => WriteLoss::Sectors(self.rng.next_u64()),
+            1 => WriteLoss::AfterBytes(self.rng.index(4096)),
+            _ => WriteLoss::RandomSectors(self.rng.next_u64()),
         };
         self.managers[host].lose_unsynced(loss);
     }

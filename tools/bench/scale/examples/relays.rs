@@ -84,7 +84,7 @@ fn run_mesh(dir: &Path, index: usize) -> Result<()> {
         let mut config = MeshConfig::new(name, (ip, MESH_PORT).into());
         config.publish_addr = ip.into();
         let mesh = Mesh::start(config, Arc::new(IdentityTls::new(&identity))).await?;
-        mesh.set_local(name, SERVER.0);
+        mesh.register_container(name, SERVER.0);
         mesh.apply(Arc::new(endpoints())).await;
         anyhow::Ok(mesh)
     })?;

@@ -36,7 +36,7 @@ pub struct ApiClient {
 impl ApiClient {
     pub fn new(context: ContextFile) -> Result<Self> {
         let identity = TlsIdentity::new(context.identity()?)?;
-        let tls = TlsClient::manager(&identity);
+        let tls = TlsClient::for_any_manager(&identity);
         let mut api = Self { tls, managers: Arc::default(), current: Arc::default() };
         api.set_managers(context.managers)?;
         Ok(api)

@@ -158,7 +158,7 @@ impl SimulatedWorker {
             keep_alive_timeout: timeouts.scale(PING_TIMEOUT),
             ..Default::default()
         };
-        let channel = connect(address, &TlsClient::manager(&self.tls), &options).await;
+        let channel = connect(address, &TlsClient::for_any_manager(&self.tls), &options).await;
         let channel = channel.map_err(|error| matches!(error, ConnectError::Timeout { .. }))?;
         let (out, receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let digest = assignment_state::digest(

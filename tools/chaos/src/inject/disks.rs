@@ -16,7 +16,7 @@ impl FaultInjector<'_> {
     pub(super) fn free_disk(&mut self, node: &str) -> Result<String> {
         let status = self.lab.status()?.into_iter().find(|row| row.name == node);
         let stopped = status.is_some_and(|row| row.state == NodeState::AgentDown);
-        self.lab.free_disk(node)?;
+        self.lab.restore_disk_size(node)?;
         if !stopped {
             return Ok("disk space is freed; its daemon kept running".to_owned());
         }
@@ -30,7 +30,7 @@ impl FaultInjector<'_> {
         if self.role(node) == NodeRole::Worker {
             self.add_violation("stopped", format!("{node}: a worker ends where its disk is full"));
         }
-        if let Some(exit_status) = self.lab.try_start_agent(node, MIN_UPTIME)? {
+        if let Some(exit_status) = self.lab.start_agent_until_exit(node, MIN_UPTIME)? {
             let detail = format!("{node} does not start although its disk has room: {exit_status}");
             self.add_violation("stopped", detail);
         }

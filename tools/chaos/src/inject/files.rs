@@ -83,7 +83,7 @@ impl FaultInjector<'_> {
         copy: PathBuf,
         selector: u64,
     ) -> Result<(String, RevertAction)> {
-        let exit_status = self.lab.try_start_agent(node, EXIT_TIMEOUT)?;
+        let exit_status = self.lab.start_agent_until_exit(node, EXIT_TIMEOUT)?;
         let tail = self.log_tail(node, LOG_TAIL_LINES);
         match exit_status {
             None => {
@@ -118,7 +118,7 @@ impl FaultInjector<'_> {
             flip_bit(&file)?;
             format!("a byte of its file {} is flipped", relative_path(&data, &file))
         };
-        if let Some(exit_status) = self.lab.try_start_agent(node, MIN_UPTIME)? {
+        if let Some(exit_status) = self.lab.start_agent_until_exit(node, MIN_UPTIME)? {
             let tail = self.log_tail(node, LOG_TAIL_LINES);
             self.add_violation(
                 "damage",

@@ -69,9 +69,9 @@ pub(super) fn run(args: &DataBenchArgs) -> Result<()> {
 }
 
 fn require_free_space(options: &LabOptions, needed_mb: u64) -> Result<()> {
-    let base_dir = options.base.display();
-    fs::create_dir_all(&options.base).with_context(|| format!("creating {base_dir}"))?;
-    let disk = statvfs(&options.base).with_context(|| format!("measuring {base_dir}"))?;
+    let base_dir = options.labs_dir.display();
+    fs::create_dir_all(&options.labs_dir).with_context(|| format!("creating {base_dir}"))?;
+    let disk = statvfs(&options.labs_dir).with_context(|| format!("measuring {base_dir}"))?;
     let free_mb = disk.blocks_available() * disk.fragment_size() / 1_000_000;
     ensure!(
         free_mb > needed_mb,

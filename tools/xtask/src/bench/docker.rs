@@ -8,7 +8,7 @@ const DOCKER_HOST: &str = "unix:///run/docker.sock";
 
 /// Returns the `dockerd` command line for a node of the lab `lab_name`.
 pub(super) fn daemon_argv(lab_name: &str, machine: &LabMachine<'_>) -> Vec<String> {
-    let data = machine.data.join("docker").display().to_string();
+    let data = machine.data_dir.join("docker").display().to_string();
     let cgroup = format!("/clusterlab/{lab_name}/{}/ctr", machine.name);
     let flags = [
         ("--data-root", data.as_str()),

@@ -61,7 +61,7 @@ pub(super) fn run(args: &NetworkBenchArgs) -> Result<()> {
         phases.run("docker", || Ok(set_up_docker(&bin_dir, &archive, &mut report)))?;
     let result =
         phases.run("cluster", || run_clusters(&bin_dir, &archive, docker_paths, &mut report));
-    Lab::remove_in(&LabOptions::new(DOCKER_LAB_NAME, &bin_dir).base, DOCKER_LAB_NAME)?;
+    Lab::remove_in(&LabOptions::new(DOCKER_LAB_NAME, &bin_dir).labs_dir, DOCKER_LAB_NAME)?;
     result?;
     print!("{report}");
     eprintln!("bench: {}", phases.summary());
@@ -110,7 +110,7 @@ pub(super) fn with_cluster(
     options: &LabOptions,
     work: impl FnOnce(&LabCluster) -> Result<()>,
 ) -> Result<()> {
-    Lab::remove_in(&options.base, &options.name)?;
+    Lab::remove_in(&options.labs_dir, &options.name)?;
     let cluster = LabCluster::with_options(options)?;
     let result = work(&cluster);
     if result.is_err() {

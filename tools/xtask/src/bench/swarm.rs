@@ -41,9 +41,9 @@ pub(super) fn measure(
     report: &mut BenchReport,
 ) -> Result<()> {
     let options = LabOptions::new(LAB_NAME, bin_dir);
-    Lab::remove_in(&options.base, LAB_NAME)?;
+    Lab::remove_in(&options.labs_dir, LAB_NAME)?;
     let swarm = SwarmCluster {
-        lab: Lab::up_machines(&options, |machine| docker::daemon_argv(LAB_NAME, machine))?,
+        lab: Lab::up_hosts_only(&options, |machine| docker::daemon_argv(LAB_NAME, machine))?,
     };
     let result = swarm.bootstrap(archive).and_then(|()| swarm.run_scenarios(runs, report));
     let removed = swarm.lab.down().context("removing the lab");

@@ -12,7 +12,7 @@ use crate::ComposeError;
 use crate::stack::StackNotice;
 use crate::stack::data_dirs::{DataDir, hidden_subpaths, is_read_only_target, volume_name};
 use crate::stack::field::YamlField;
-use crate::stack::local_files::{LocalEntry, LocalFile, is_private, looks_like_file};
+use crate::stack::local_files::{LocalEntry, LocalFile, is_owner_only, looks_like_file};
 use crate::stack::objects::StackObjects;
 
 /// Directories with the user's credentials for other systems. They are never uploaded to a cluster.
@@ -54,11 +54,12 @@ impl LocalMount<'_, '_> {
     /// Adds the mount to the container. `siblings` contains all mounts of the service.
     pub fn add(mut self, siblings: &[YamlField<'_>]) -> Result<(), ComposeError> {
         let mut hidden = hidden_subpaths(&self.mount.target, siblings);
-        // A service that backs up a directory must also see the volumes nested in it.
+        // Subdirectories of the source may have become separate volumes. They are mounted too, so that a service such
+        // as a backup job sees all data below the directory.
         let mut nested = self.objects.data_dirs_under(&self.mount.source);
         nested.retain(|(path, _)| !hidden.contains(path));
         hidden.extend(nested.iter().map(|(path, _)| path.clone()));
-        // A mount of the whole project directory is meant for source code, not for data.
+        // A mount of the whole project directory is meant for source code, so it does not get the nested volumes.
         let is_project = self.mount.source.trim_matches(['.', '/']).is_empty();
         let mounts_before = self.container.mounts.len();
         self.add_path(&hidden)?;
@@ -112,7 +113,7 @@ impl LocalMount<'_, '_> {
         let data = self.objects.data_dir(path);
         let entry = match self.objects.read_local_except(path, hidden, self.item) {
             Ok(entry) => entry,
-            Err(_) if data.as_ref().is_some_and(|data| data.exists) => {
+            Err(_) if data.as_ref().is_some_and(|data| data.volume_exists) => {
                 self.notice("too large to upload; the stack keeps the data in its existing volume");
                 LocalEntry::Empty
             }
@@ -157,16 +158,18 @@ impl LocalMount<'_, '_> {
         }
         let subpath = path.rsplit('/').next().unwrap_or_default().to_owned();
         // If the local file is not private, any user in the container may write to it.
-        let file_mode = if is_private(file.mode) { 0o600 } else { 0o666 };
+        let file_mode = if is_owner_only(file.mode) { 0o600 } else { 0o666 };
         self.push_volume(volume, pb::Mount { subpath, file_mode, ..self.mount.clone() });
     }
 
     fn add_data_dir(&mut self, path: &str, dir: DataDir, mut files: Vec<LocalFile>) {
         // Skip files that are too large for a config if the volume exists: an import has already copied them into it.
-        files.retain(|file| !dir.exists || file.content.len() <= FileKind::Config.bytes_max());
-        if !dir.exists && files.is_empty() {
+        files.retain(|file| {
+            !dir.volume_exists || file.content.len() <= FileKind::Config.bytes_max()
+        });
+        if !dir.volume_exists && files.is_empty() {
             self.notice(VOLUME_NOTICE);
-        } else if !dir.exists && !self.mount.read_only {
+        } else if !dir.volume_exists && !self.mount.read_only {
             self.notice(
                 "a volume that begins with these files; if the program only reads them, end the mount \
                  with :ro, and the service may run on any node",
@@ -185,9 +188,12 @@ impl LocalMount<'_, '_> {
             "" => (path.to_owned(), mount.target.clone()),
             subpath => (format!("{path}/{subpath}"), format!("{}/{subpath}", mount.target)),
         };
-        // A file that only its owner may read becomes a secret, which cluster users cannot read back. Other files of a
-        // directory are writable copies, and a read-only mount of the directory protects them.
-        let is_secret = is_private(file.mode) && FileKind::Secret.accepts(&file.content);
+        // A file that only its owner may read becomes a secret, which cluster users cannot read back.
+        //
+        // The file is mounted as a writable copy, unless the mount is read-only and the file is either mounted alone or
+        // is a secret outside a volume. The other files of a read-only directory are protected by the directory's own
+        // mount.
+        let is_secret = is_owner_only(file.mode) && FileKind::Secret.is_valid_size(&file.content);
         let writable = !(mount.read_only && (file.path.is_empty() || is_secret && !is_in_volume));
         let mode = if writable { Some(file.mode) } else { file.read_only_mode() };
         let (uid, gid) = file.owner;
@@ -205,7 +211,8 @@ impl LocalMount<'_, '_> {
     }
 
     fn kind_of_writable_private_file(&mut self, path: &str) -> FileKind {
-        // Changing the kind would restart the service, although neither the file nor the Compose file has changed.
+        // Keep a deployed config as it is. Turning it into a secret would restart the service, although neither the
+        // local file nor the Compose file has changed.
         if self.objects.is_deployed_as_private_config(path) {
             self.notice(
                 "private files stay in the configs of an earlier deploy, which users of the cluster can read; after \

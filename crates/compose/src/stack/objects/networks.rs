@@ -9,7 +9,7 @@ use crate::stack::{ExternalKind, StackNotice};
 
 impl StackObjects<'_> {
     /// Registers a network that a service uses, and returns its name in the cluster.
-    pub fn use_network(
+    pub fn register_network(
         &mut self,
         key: &str,
         referrer: &YamlField<'_>,
@@ -72,7 +72,7 @@ impl StackObjects<'_> {
                 "internal" => request.internal = field.parse_bool()?,
                 "enable_ipv6" => request.ipv6 = field.parse_bool()?,
                 "labels" => {
-                    let labels = field.pairs()?.into_iter();
+                    let labels = field.string_pairs()?.into_iter();
                     request
                         .labels
                         .extend(labels.map(|(key, value)| (key, value.unwrap_or_default())));

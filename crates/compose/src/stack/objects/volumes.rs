@@ -13,7 +13,7 @@ use crate::stack::{ExternalKind, StackNotice};
 
 impl StackObjects<'_> {
     /// Returns the volume's name in the cluster, and the spec that creates the volume if it does not exist.
-    pub fn use_volume(
+    pub fn register_volume(
         &mut self,
         key: &str,
         referrer: &YamlField<'_>,
@@ -43,13 +43,14 @@ impl StackObjects<'_> {
                         let value = field.text()?;
                         match (key, bytes(value)) {
                             ("size", Ok(size)) if size >= VOLUME_SIZE_MIN => spec.size_bytes = size,
-                            // Docker volume plugins interpret a size without a unit as gigabytes.
+                            // Docker volume plugins interpret a size without a unit as gigabytes. Read as bytes, such a
+                            // size is below the minimum, so it is ignored with a notice.
                             ("size", _) => {
                                 notices.push(field.notice(
                                     "not honoured: write the size with its unit, such as 10G",
                                 ))
                             }
-                            _ if ProtectionChange::has_key(key) => {
+                            _ if ProtectionChange::is_protection_key(key) => {
                                 protection
                                     .set(key, Some(value))
                                     .map_err(|error| field.error(error))?;
@@ -67,7 +68,7 @@ impl StackObjects<'_> {
                     }
                 }
                 "labels" => {
-                    let labels = field.pairs()?.into_iter();
+                    let labels = field.string_pairs()?.into_iter();
                     spec.labels.extend(labels.map(|(key, value)| (key, value.unwrap_or_default())));
                 }
                 _ => {
@@ -90,7 +91,7 @@ impl StackObjects<'_> {
         });
         checked.map_err(|error| declared.error(error))?;
         if !protection.is_empty() {
-            self.protection.insert(name.clone(), protection);
+            self.volume_protection.insert(name.clone(), protection);
         }
         Ok((name, Some(spec)))
     }

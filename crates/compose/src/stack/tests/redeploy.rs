@@ -6,7 +6,7 @@ use super::traefik::{notices_of, routes_of};
 use super::*;
 
 /// Returns the services as the cluster stores them after a deploy.
-fn stored(stack: &Stack) -> Vec<pb::Service> {
+fn as_deployed(stack: &Stack) -> Vec<pb::Service> {
     let service = |member: &StackService| pb::Service {
         spec: Some(member.spec.clone()),
         routing: (!member.routing.routes.is_empty()).then(|| member.routing.clone()),
@@ -21,8 +21,8 @@ fn options_mut(service: &mut pb::Service) -> &mut pb::ContainerOptions {
 }
 
 /// Returns the services as 0.2.0 stored them: without routes, sockets and `COMPOSE_RULES_LABEL`.
-fn stored_by_0_2(text: &str) -> Vec<pb::Service> {
-    let mut services = stored(&stack(text).unwrap());
+fn deployed_by_0_2(text: &str) -> Vec<pb::Service> {
+    let mut services = as_deployed(&stack(text).unwrap());
     for service in &mut services {
         service.routing = None;
         service.spec.get_or_insert_default().labels.remove(COMPOSE_RULES_LABEL);
@@ -42,9 +42,9 @@ fn unchanged_labels_add_no_route_to_legacy_service() {
     let dir = Path::new("/nonexistent");
     let first = stack(ADMIN).unwrap();
     assert_eq!(routes_of(&first).len(), 1);
-    assert_eq!(routes_of(&redeploy(dir, ADMIN, &stored(&first))), routes_of(&first));
+    assert_eq!(routes_of(&redeploy(dir, ADMIN, &as_deployed(&first))), routes_of(&first));
 
-    let old = stored_by_0_2(ADMIN);
+    let old = deployed_by_0_2(ADMIN);
     let again = redeploy(dir, &ADMIN.replace("web:1", "web:2"), &old);
     assert!(routes_of(&again).is_empty());
     assert!(notices_of(&again).contains("`x-own-traefik: replace`"), "{}", notices_of(&again));
@@ -60,7 +60,7 @@ fn new_route_must_not_serve_withheld_urls() {
             "  site: {{image: web:1, labels: ['traefik.http.routers.site.rule=Host(`{host}`)']}}\n"
         );
         let text = format!("{ADMIN}{site}");
-        routes_of(&redeploy(Path::new("/nonexistent"), &text, &stored_by_0_2(ADMIN)))
+        routes_of(&redeploy(Path::new("/nonexistent"), &text, &deployed_by_0_2(ADMIN)))
     };
     assert_eq!(with_site("b.test"), ["site b.test"]);
     assert!(with_site("a.test").is_empty());
@@ -74,12 +74,12 @@ fn legacy_service_gets_socket_only_with_explicit_scope() {
     volumes: ['/var/run/docker.sock:/var/run/docker.sock:ro']
 ";
     let has_socket = |text: &str, services: &[pb::Service]| {
-        let mut services = stored(&redeploy(Path::new("/nonexistent"), text, services));
+        let mut services = as_deployed(&redeploy(Path::new("/nonexistent"), text, services));
         options_mut(&mut services[0]).docker_socket.is_some()
     };
     assert!(has_socket(text, &[]));
-    assert!(has_socket(text, &stored(&stack(text).unwrap())));
-    let old = stored_by_0_2(text);
+    assert!(has_socket(text, &as_deployed(&stack(text).unwrap())));
+    let old = deployed_by_0_2(text);
     assert!(!has_socket(text, &old));
     for labels in ["{cluster.docker-api: discover}", "[cluster.docker-api=view]"] {
         assert!(has_socket(&format!("{text}    deploy: {{labels: {labels}}}\n"), &old), "{labels}");
@@ -91,12 +91,12 @@ const SOCKET: &str = "    volumes: ['/var/run/docker.sock:/var/run/docker.sock:r
 
 /// Returns the services after a deploy of `text` over `services`.
 fn after_deploy(text: &str, services: &[pb::Service]) -> Vec<pb::Service> {
-    stored(&redeploy(Path::new("/nonexistent"), text, services))
+    as_deployed(&redeploy(Path::new("/nonexistent"), text, services))
 }
 
 #[test]
 fn edit_adds_socket_or_route_to_current_service() {
-    for earlier in [Vec::new(), stored_by_0_2(PLAIN)] {
+    for earlier in [Vec::new(), deployed_by_0_2(PLAIN)] {
         let deployed = after_deploy(PLAIN, &earlier);
         let mut edited = after_deploy(&format!("{ADMIN}{SOCKET}"), &deployed);
         assert!(edited[0].routing.is_some());
@@ -109,7 +109,7 @@ fn edit_adds_socket_or_route_to_current_service() {
 #[test]
 fn legacy_service_updates_add_no_socket_or_route() {
     for text in [ADMIN.to_owned(), format!("{PLAIN}{SOCKET}")] {
-        let mut services = stored_by_0_2(&text);
+        let mut services = deployed_by_0_2(&text);
         for image in ["web:2", "web:3"] {
             services = after_deploy(&text.replace("web:1", image), &services);
             assert!(services[0].routing.is_none(), "{text}");
@@ -134,8 +134,8 @@ fn private_file_becomes_secret_unless_deployed_as_config() {
     let kinds = |stack: &Stack| stack.files.iter().map(|file| file.kind).collect::<Vec<_>>();
     let first = redeploy(dir, text, &[]);
     assert_eq!(kinds(&first), [FileKind::Config, FileKind::Secret]);
-    let mut services = stored(&first);
-    assert_eq!(stored(&redeploy(dir, text, &services)), services);
+    let mut services = as_deployed(&first);
+    assert_eq!(as_deployed(&redeploy(dir, text, &services)), services);
 
     for service in &mut services {
         let key = &mut options_mut(service).files[1];
@@ -143,7 +143,7 @@ fn private_file_becomes_secret_unless_deployed_as_config() {
         key.set_kind(pb::FileKind::Config);
     }
     let again = redeploy(dir, text, &services);
-    assert_eq!((kinds(&again), stored(&again)), (vec![FileKind::Config; 2], services));
+    assert_eq!((kinds(&again), as_deployed(&again)), (vec![FileKind::Config; 2], services));
 
     // A declared secret of the same name keeps its own content.
     let text = "services:

@@ -10,10 +10,10 @@ use cluster_pb::types::v1::probe::Check;
 use serde_json::Value;
 
 use crate::stack::{Stack, StackContext, StackService, read};
-use crate::{ComposeSource, LoadContext, YamlNode, keep_services, load, read_env_file};
+use crate::{ComposeSource, LoadContext, YamlNode, load, read_env_file, retain_enabled_services};
 
 /// Samples that are rejected, each with a substring of the expected error.
-const REJECTED: &[(&str, &str)] = &[
+const REJECTED_SAMPLES: &[(&str, &str)] = &[
     // These samples are invalid, and Docker rejects them too.
     ("conf-full-example", "compose.yaml:285: services.foo.volumes[0]: names `datavolume`"),
     ("conf-named-resources", "compose.yaml:7: services.web.volumes[0]: needs a target"),
@@ -35,7 +35,7 @@ const KNOWN_DIFFERENCES: &[(&str, &str, &str)] =
     &[("pihole-cloudflared", "environment", "a static address is replaced with the service name")];
 
 pub fn is_rejected(name: &str) -> bool {
-    REJECTED.iter().any(|(entry, _)| *entry == name)
+    REJECTED_SAMPLES.iter().any(|(entry, _)| *entry == name)
 }
 
 pub fn samples_dir() -> PathBuf {
@@ -72,24 +72,24 @@ pub fn load_edited_sample(
         name: "compose.yaml".into(),
         text: edit(text(&dir.join(format!("{name}.yaml")))?),
     };
-    let load_context = LoadContext { variables: &variables, read_file: &read_file };
+    let load_context = LoadContext { lookup_variable: &variables, read_file: &read_file };
     let loaded = load(&[source], &load_context).map_err(|error| error.to_string())?;
     let profiles = variables("COMPOSE_PROFILES").unwrap_or_default();
     let profiles: Vec<String> = profiles.split(',').map(str::to_owned).collect();
     let stack_context = StackContext {
         name,
-        variables: &variables,
+        lookup_variable: &variables,
         profiles: &profiles,
         ..super::default_context(&project_dir)
     };
     let stack = read(&loaded.root, &stack_context).map_err(|error| error.to_string())?;
     let mut root = loaded.root;
-    keep_services(&mut root, |key| stack.has_service(key));
+    retain_enabled_services(&mut root, |key| stack.has_service(key));
     Ok((stack, root))
 }
 
 /// Sorts the names of a section. Omits `default`, the network that Compose adds for services without one.
-fn sorted<'a>(keys: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+fn sorted_names<'a>(keys: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let names: BTreeSet<&str> = keys.filter(|key| *key != "default").collect();
     names.into_iter().collect()
 }
@@ -225,7 +225,8 @@ fn samples_match_docker_compose_output() {
     let mut failures = Vec::new();
     for name in names {
         let stack = load_sample(&dir, &name);
-        let rejected = REJECTED.iter().find(|(entry, _)| *entry == name).map(|(_, error)| *error);
+        let rejected =
+            REJECTED_SAMPLES.iter().find(|(entry, _)| *entry == name).map(|(_, error)| *error);
         let (stack, tree) = match (stack, rejected) {
             (Ok(stack), None) => stack,
             (Err(error), Some(needle)) if error.contains(needle) => continue,
@@ -244,9 +245,9 @@ fn samples_match_docker_compose_output() {
         let Some(services) = model["services"].as_object() else { continue };
         for kind in ["services", "networks", "volumes", "secrets", "configs"] {
             let got = tree.map().and_then(|root| root.get(kind)?.map());
-            let got = sorted(got.into_iter().flat_map(|map| map.iter()).map(|(key, _)| key));
+            let got = sorted_names(got.into_iter().flat_map(|map| map.iter()).map(|(key, _)| key));
             let want = model[kind].as_object().into_iter().flat_map(|map| map.keys());
-            let want = sorted(want.map(String::as_str));
+            let want = sorted_names(want.map(String::as_str));
             if got != want {
                 failures.push(format!("{name}: prints {kind} {got:?}, not {want:?}"));
             }
@@ -258,9 +259,11 @@ fn samples_match_docker_compose_output() {
             };
             // The samples do not include the scripts that they mount.
             let volumes = format!("services.{}.volumes[", member.key);
-            let is_reported =
-                stack.missing.iter().any(|missing| missing.message.starts_with(&volumes))
-                    || stack.notices.iter().any(|notice| notice.location.contains(&volumes));
+            let is_reported = stack
+                .missing_prerequisites
+                .iter()
+                .any(|missing| missing.message.starts_with(&volumes))
+                || stack.notices.iter().any(|notice| notice.location.contains(&volumes));
             for (setting, got, want) in compare(member, config) {
                 let is_known = KNOWN_DIFFERENCES
                     .iter()

@@ -170,12 +170,15 @@ volumes: {uploads: , cache: , logs: }
 ",
     )
     .unwrap();
-    let per = |index: usize| {
+    let scopes_of = |index: usize| {
         let mounts = container(stack.services[index].spec.clone()).mounts.into_iter();
         mounts.map(|mount| mount.volume.unwrap().per).collect::<Vec<_>>()
     };
     // The volume is also shared for a service with one replica, which may be scaled up later.
-    assert_eq!((per(0), per(1)), (vec!["all".into(), "".into()], vec!["all".into(), "".into()]));
+    assert_eq!(
+        (scopes_of(0), scopes_of(1)),
+        (vec!["all".into(), "".into()], vec!["all".into(), "".into()])
+    );
     let has_notice = |text: &str| stack.notices.iter().any(|notice| notice.message.contains(text));
     assert!(
         has_notice("web and proxy share volume shop_uploads")
@@ -227,7 +230,7 @@ networks: {back: {ipam: {config: [{subnet: 172.22.1.0/24}]}}}
 fn service_with_unbuilt_image_is_still_parsed() {
     let stack = stack("services:\n  Web: {build: ., ports: ['80:80']}\n").unwrap();
     assert_eq!(container(stack.services[0].spec.clone()).image, "shop_web");
-    assert!(stack.missing[0].to_string().contains("push the image"));
+    assert!(stack.missing_prerequisites[0].to_string().contains("push the image"));
 }
 
 #[test]

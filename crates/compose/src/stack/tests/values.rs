@@ -130,7 +130,7 @@ secrets:
         content,
         "{{secret \"shop_password\"}} {{secret \"shop_other\"}} {{ secret \"own\" }} ."
     );
-    assert!(file("shop_other").template && !file("shop_password").template);
+    assert!(file("shop_other").is_template && !file("shop_password").is_template);
     for (needle, expected) in [
         ("\"key\"", "secret `none`, which service web does not have"),
         (".Task.Slot", "placeholder"),

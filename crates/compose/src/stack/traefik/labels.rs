@@ -30,7 +30,7 @@ impl TraefikLabel {
         self.value.is_empty() || self.is_true()
     }
 
-    pub fn list(&self) -> impl Iterator<Item = &str> {
+    pub fn comma_separated(&self) -> impl Iterator<Item = &str> {
         self.value.split(',').map(str::trim).filter(|item| !item.is_empty())
     }
 }
@@ -47,9 +47,10 @@ pub struct LabelledService<'a> {
     /// Whether the labels are treated as Traefik 1 labels.
     pub is_v1: bool,
     pub routers: LabelGroups,
-    pub services: LabelGroups,
+    pub traefik_services: LabelGroups,
     pub middlewares: LabelGroups,
-    /// A label that makes Traefik reject all labels of the service. It may be a misspelt authentication label.
+    /// A label that makes Traefik reject all labels of the service. It prevents the service's routes, because it may be
+    /// a misspelt authentication label.
     pub invalid_label: Option<TraefikLabel>,
     /// A label of a TCP or UDP router.
     pub tcp_udp_router: Option<TraefikLabel>,
@@ -73,7 +74,7 @@ impl<'a> LabelledService<'a> {
             is_enabled,
             is_v1,
             routers,
-            services,
+            traefik_services: services,
             middlewares,
             invalid_label,
             tcp_udp_router,
@@ -89,10 +90,10 @@ impl<'a> LabelledService<'a> {
     fn add_label(&mut self, label: TraefikLabel) {
         let (groups, name, key) = match label.key.splitn(4, '.').collect::<Vec<_>>()[..] {
             ["http", "routers", name, key] => (&mut self.routers, name, key),
-            ["http", "services", name, key] => (&mut self.services, name, key),
+            ["http", "services", name, key] => (&mut self.traefik_services, name, key),
             ["http", "middlewares", name, key] => (&mut self.middlewares, name, key),
             ["tcp" | "udp", "routers", ..] => return self.tcp_udp_router = Some(label),
-            // A Traefik 1 segment may have any name, including `http`.
+            // These are Traefik 1 labels whose segment (label group) is named `http`, so they are not invalid.
             ["http", "frontend" | "port" | "protocol" | "backend" | "weight", ..] => return,
             ["http", ..] => return self.invalid_label = Some(label),
             _ => return,
@@ -139,7 +140,7 @@ pub fn pairs(labels: &[TraefikLabel]) -> BTreeMap<&str, &str> {
 
 /// Removes the `@docker` or `@swarm` provider suffix from a name. Names of other providers keep their suffix, so they
 /// match no definition.
-pub fn local_name(reference: &str) -> String {
+pub fn strip_provider_suffix(reference: &str) -> String {
     let lower = reference.to_ascii_lowercase();
     lower.strip_suffix("@docker").or(lower.strip_suffix("@swarm")).unwrap_or(&lower).to_owned()
 }

@@ -8,7 +8,7 @@ use cluster_pb::types::v1 as pb;
 use cluster_values::parse_digits;
 use cluster_values::route::ip_range;
 
-use super::labels::{LabelledService, TraefikLabel, local_name, pairs};
+use super::labels::{LabelledService, TraefikLabel, pairs, strip_provider_suffix};
 use crate::stack::StackNotice;
 
 /// Maximum number of middlewares of one router, including chain members. The limit stops chains that form a cycle.
@@ -38,7 +38,7 @@ pub struct MiddlewareChain {
     pub redirects_to_https: bool,
     /// The label with the prefixes of `stripprefix`. They can be evaluated only after the route's path is known.
     pub strip_prefixes: Option<TraefikLabel>,
-    count: usize,
+    middleware_count: usize,
 }
 
 impl MiddlewareChain {
@@ -49,8 +49,8 @@ impl MiddlewareChain {
         referrer: &TraefikLabel,
         services: &[LabelledService<'_>],
     ) -> Result<(), StackNotice> {
-        self.count += 1;
-        if self.count > MAX_MIDDLEWARES {
+        self.middleware_count += 1;
+        if self.middleware_count > MAX_MIDDLEWARES {
             return Err(
                 referrer.notice(format!("more than {MAX_MIDDLEWARES} middlewares, or a circle"))
             );
@@ -59,10 +59,11 @@ impl MiddlewareChain {
         if let [label] = labels
             && label.key == "chain.middlewares"
         {
-            return label.list().try_for_each(|name| self.add(name, label, services));
+            return label.comma_separated().try_for_each(|name| self.add(name, label, services));
         }
         let mut response_headers = hsts_header(labels);
-        // Dedicated options override `customresponseheaders`, and options with values override boolean options.
+        // Later labels win, so apply `customresponseheaders` first, then the boolean options, then the options with
+        // values.
         let option_rank = |label: &&TraefikLabel| {
             RESPONSE_HEADERS.iter().position(|entry| label.key.ends_with(entry.0))
         };
@@ -96,13 +97,13 @@ impl MiddlewareChain {
                 self.redirects_to_https = true
             }
             ("basicauth", "users") if route.auth.is_empty() => {
-                route.auth = label.list().map(str::to_owned).collect();
+                route.auth = label.comma_separated().map(str::to_owned).collect();
             }
             ("basicauth", "removeheader") if label.is_true() => {
                 route.request_headers.insert("authorization".to_owned(), String::new());
             }
             ("ipallowlist" | "ipwhitelist", "sourcerange") if route.allow.is_empty() => {
-                route.allow = label.list().map(ip_range).collect::<Result<_, _>>()?;
+                route.allow = label.comma_separated().map(ip_range).collect::<Result<_, _>>()?;
             }
             ("stripprefix", "prefixes") if self.strip_prefixes.is_none() => {
                 self.strip_prefixes = Some(label.clone())
@@ -174,7 +175,7 @@ fn find_definition<'a>(
     referrer: &TraefikLabel,
     services: &'a [LabelledService<'_>],
 ) -> Result<&'a [TraefikLabel], StackNotice> {
-    let local = local_name(name);
+    let local = strip_provider_suffix(name);
     let mut found = services
         .iter()
         .filter_map(|service| Some((service.middlewares.get(&local)?, &service.invalid_label)));

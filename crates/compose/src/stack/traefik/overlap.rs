@@ -15,38 +15,39 @@ use super::rule::{ANY_HOST, covers_host};
 use crate::stack::StackNotice;
 use crate::stack::routes::{WebPortUsage, routes_conflict};
 
-/// Returns the accepted routes, each with the index of its service. `taken` contains the routes that do not come from
-/// labels. `withheld` returns the reason, if any, why the service at an index must get no routes.
+/// Returns the accepted routes, each with the index of its service. `existing_routes` contains the routes that do not
+/// come from labels. `withhold_reason` returns the reason, if any, why the service at an index must get no routes.
 pub fn select_routes(
     candidates: Vec<RouteCandidate>,
-    taken: &[(&str, WebPortUsage<'_>)],
-    withheld: &dyn Fn(usize) -> Option<String>,
+    existing_routes: &[(&str, WebPortUsage<'_>)],
+    withhold_reason: &dyn Fn(usize) -> Option<String>,
     notices: &mut Vec<StackNotice>,
 ) -> Vec<(usize, pb::Route)> {
     let mut candidates = unify_schemes(candidates);
     for candidate in &mut candidates {
         let routes = candidate.route.as_ref().map(std::slice::from_ref).unwrap_or_default();
-        let usage = WebPortUsage { port: None, routes };
-        if let Some(reason) =
-            taken.iter().find_map(|(owner, existing)| usage.conflict_with(*existing, owner))
+        let usage = WebPortUsage { published_port: None, routes };
+        if let Some(reason) = existing_routes
+            .iter()
+            .find_map(|(owner, existing)| usage.conflict_with(*existing, owner))
         {
             candidate.route = Err(candidate.rule.notice(reason));
         }
     }
     candidates.sort_by_key(|candidate| Reverse(candidate.priority));
     reject_overlaps(&mut candidates);
-    // Apply `withheld` after the overlap check, so that a candidate that is rejected anyway reports the overlap.
+    // Withhold routes only after the overlap check, so that the notice for an overlapping candidate names the overlap.
     for candidate in candidates.iter_mut().filter(|candidate| candidate.route.is_ok()) {
-        if let Some(reason) = candidate.target.and_then(withheld) {
+        if let Some(reason) = candidate.target_service.and_then(withhold_reason) {
             candidate.route = Err(candidate.rule.notice(reason));
         }
     }
     reject_overlaps(&mut candidates);
     let mut routes: Vec<(usize, pb::Route)> = Vec::new();
-    for RouteCandidate { matcher, rule, target, route, .. } in candidates {
+    for RouteCandidate { matcher, rule, target_service: target, route, .. } in candidates {
         match route.map(|route| target.map(|target| (target, route))) {
             Ok(Some(route)) if !routes.contains(&route) => {
-                if !matcher.prefix.ends_with('/') {
+                if !matcher.path_prefix.ends_with('/') {
                     notices
                         .push(rule.notice("a route's path is whole segments: /api is not /apis"));
                 }
@@ -54,8 +55,11 @@ pub fn select_routes(
             }
             Ok(_) => {}
             Err(notice) => {
-                let url =
-                    excerpt(&format!("{}{}", matcher.host, matcher.prefix.trim_end_matches('/')));
+                let url = excerpt(&format!(
+                    "{}{}",
+                    matcher.host,
+                    matcher.path_prefix.trim_end_matches('/')
+                ));
                 notices.push(no_route_notice(&url, notice));
             }
         }
@@ -87,8 +91,9 @@ pub fn no_route_notice(url: &str, reason: StackNotice) -> StackNotice {
     StackNotice { message, ..reason }
 }
 
-/// Chooses HTTPS or plain HTTP for each host. With HTTPS, port 80 only redirects. So routers that redirect to HTTPS, or
-/// that duplicate a TLS router, are dropped regardless of their middlewares.
+/// Chooses HTTPS or plain HTTP for each host. For an HTTPS route, port 80 automatically redirects to HTTPS. So routers
+/// that only redirect to HTTPS, or that duplicate a TLS router, are redundant and are dropped regardless of their
+/// middlewares.
 fn unify_schemes(all: Vec<RouteCandidate>) -> Vec<RouteCandidate> {
     let has_hostname = |subject: &RouteCandidate| {
         subject.matcher.host != ANY_HOST && subject.matcher.host.parse::<IpAddr>().is_err()
@@ -100,9 +105,9 @@ fn unify_schemes(all: Vec<RouteCandidate>) -> Vec<RouteCandidate> {
         // If a stricter TLS router exists, a redirecting router is meant only for port 80.
         let is_stricter = |other: &RouteCandidate| {
             let protects_more =
-                other.protections.iter().any(|name| !candidate.protections.contains(name));
+                other.access_controls.iter().any(|name| !candidate.access_controls.contains(name));
             other.scheme == RouterScheme::Https
-                && other.target == candidate.target
+                && other.target_service == candidate.target_service
                 && (protects_more || other.matcher.host == candidate.matcher.host)
         };
         match candidate.scheme {
@@ -126,7 +131,9 @@ fn unify_schemes(all: Vec<RouteCandidate>) -> Vec<RouteCandidate> {
         };
         let is_secure = same_host
             .any(|peer| peer.scheme != RouterScheme::Http || peer.redirects_to_https)
-            || all.iter().any(|peer| peer.matcher.unsupported.is_none() && redirects_first(peer));
+            || all
+                .iter()
+                .any(|peer| peer.matcher.unsupported_matcher.is_none() && redirects_first(peer));
         match &mut candidate.route {
             Ok(_) if candidate.scheme == RouterScheme::Https && lacks_hostname => {
                 candidate.route = Err(candidate.rule.notice("HTTPS needs the name of a host"));
@@ -158,16 +165,16 @@ fn overlap_reason(candidates: &[RouteCandidate], index: usize) -> Option<String>
     rivals.find_map(|rival| {
         let location = rival.rule.location.split_once(": ").map_or("", |(line, _)| line);
         let is_equivalent =
-            rival.target == candidate.target && rival.protections.iter().all(|name| candidate.protections.contains(name));
+            rival.target_service == candidate.target_service && rival.access_controls.iter().all(|name| candidate.access_controls.contains(name));
         let overlap_message = || format!("it would also serve requests that belong to the router at {location}");
         let Ok(rival_route) = &rival.route else {
             // A catch-all route to a different service exposes nothing of the rival's service.
             let is_unrelated = !covers_host(&rival.matcher.host, &candidate.matcher.host)
-                && rival.target.is_some_and(|target| Some(target) != candidate.target);
+                && rival.target_service.is_some_and(|target| Some(target) != candidate.target_service);
             return (!is_equivalent && !is_unrelated).then(overlap_message);
         };
         if (&rival_route.host, &rival_route.path) == (&route.host, &route.path) {
-            let is_duplicate = rival_route == route && rival.target == candidate.target;
+            let is_duplicate = rival_route == route && rival.target_service == candidate.target_service;
             return (!is_duplicate).then(|| format!("the router at {location} has the same host and path"));
         }
         let is_more_specific = if rival_route.host == route.host {
@@ -182,8 +189,8 @@ covers_host(&route.host, &rival_route.host)
         // candidate.
         let protects_more = !rival_route.auth.is_empty() && rival_route.auth != route.auth
             || !rival_route.allow.is_empty() && rival_route.allow != route.allow;
-        let prefix = excerpt(&rival.matcher.prefix);
-        (protects_more && rival.target == candidate.target && !rival.matcher.prefix.ends_with('/')).then(|| {
+        let prefix = excerpt(&rival.matcher.path_prefix);
+        (protects_more && rival.target_service == candidate.target_service && !rival.matcher.path_prefix.ends_with('/')).then(|| {
             format!(
                 "it would open {prefix}.php and the like, which the router at {location} guards unless that says \
                  PathPrefix(`{prefix}/`)"

@@ -17,13 +17,15 @@ const STATIC_CONFIG_PATHS: [&str; 6] =
 
 #[derive(Default)]
 pub struct TraefikConfig {
-    /// The reason, if any, why this Traefik may do more than the labels specify, such as requiring a password.
+    /// The reason, if any, why this Traefik is kept instead of being replaced by routes. It may do more than the labels
+    /// specify, such as requiring a password.
     pub keep_reason: Option<&'static str>,
     /// Descriptions of the settings that routes do not support.
-    pub unsupported: Vec<String>,
+    pub unsupported_settings: Vec<String>,
     /// The entry points by name. Empty if the command line defines none.
     pub entry_points: BTreeMap<String, EntryPoint>,
-    /// A restriction that prevents routes for all routers, even if the file sets `replace`.
+    /// An access restriction that routes cannot reproduce. No router becomes a route then, even if the file sets
+    /// `x-own-traefik: replace`.
     pub restriction: Option<&'static str>,
     /// Whether this is Traefik 1, if the command line reveals the version. Traefik 1 and later versions ignore each
     /// other's labels.
@@ -69,7 +71,7 @@ impl TraefikConfig {
         let Some(container) = container(spec) else { return proxy };
         let mut defaults = "http".to_owned();
         let settings = parse_settings(container);
-        proxy.unsupported = unsupported::describe(&settings, spec);
+        proxy.unsupported_settings = unsupported::describe_settings(&settings, spec);
         for (key, value) in settings {
             let parts: Vec<&str> = key.split('.').collect();
             match parts[..] {
@@ -77,8 +79,10 @@ impl TraefikConfig {
                     proxy.is_v1 = Some(parts[0] == "docker");
                     proxy.set_provider(rest, &value);
                 }
-                ["entrypoints", name, ref rest @ ..] => proxy.set_entry(name, rest, &value, spec),
-                ["entrypoints"] => proxy.set_v1_entry(&value, spec),
+                ["entrypoints", name, ref rest @ ..] => {
+                    proxy.set_entry_point(name, rest, &value, spec)
+                }
+                ["entrypoints"] => proxy.set_v1_entry_point(&value, spec),
                 ["defaultentrypoints"] => defaults = value.to_ascii_lowercase(),
                 ["constraints"] => proxy.set_provider(&parts, &value),
                 ["providers", "providersthrottleduration"] => {}
@@ -111,7 +115,7 @@ impl TraefikConfig {
     }
 
     /// Returns whether this Traefik would read the service's labels.
-    pub fn serves(&self, member: &StackService, is_enabled: Option<bool>) -> bool {
+    pub fn reads_labels_of(&self, member: &StackService, is_enabled: Option<bool>) -> bool {
         let has_label = |(key, value): &(String, String)| {
             let on_container =
                 container(&member.spec).and_then(|container| container.labels.get(key));
@@ -121,7 +125,7 @@ impl TraefikConfig {
     }
 
     /// Returns whether this Traefik is known to use plain HTTP for routers that do not request TLS.
-    pub fn is_plain(&self) -> bool {
+    pub fn defaults_to_plain_http(&self) -> bool {
         let is_plain = |entry: &EntryPoint| !entry.has_tls && !entry.redirects;
         self.keep_reason.is_none() && self.entry_points.values().all(is_plain)
     }
@@ -140,7 +144,7 @@ impl TraefikConfig {
         }
     }
 
-    fn set_entry(&mut self, name: &str, key: &[&str], value: &str, spec: &pb::ServiceSpec) {
+    fn set_entry_point(&mut self, name: &str, key: &[&str], value: &str, spec: &pb::ServiceSpec) {
         let entry = self.entry_points.entry(name.to_owned()).or_default();
         match key {
             ["address"] => entry.is_public = is_public(value, spec),
@@ -154,7 +158,8 @@ impl TraefikConfig {
             ["http", "tls", ..] => entry.has_tls |= !value.eq_ignore_ascii_case("false"),
             ["asdefault"] if !value.eq_ignore_ascii_case("false") => {
                 entry.is_default = true;
-                // Routers that name no entry point are then not public.
+                // A default entry point with an unconventional name may be private, and so would be all routers that
+                // name no entry point.
                 if !["web", "websecure", "http", "https"].contains(&name) {
                     self.keep_reason = Some("has a default entry point of its own");
                 }
@@ -164,7 +169,7 @@ impl TraefikConfig {
     }
 
     /// Parses a Traefik 1 entry point, such as `Name:https Address::443 TLS`.
-    fn set_v1_entry(&mut self, text: &str, spec: &pb::ServiceSpec) {
+    fn set_v1_entry_point(&mut self, text: &str, spec: &pb::ServiceSpec) {
         let (mut name, mut entry) = (String::new(), EntryPoint::default());
         for word in text.to_ascii_lowercase().split_whitespace() {
             match word.split_once(':').unwrap_or((word, "")) {
@@ -180,6 +185,7 @@ impl TraefikConfig {
     }
 }
 
+/// Returns whether external clients reach an entry point with this listen address on port 80 or 443.
 pub fn is_public(address: &str, spec: &pb::ServiceSpec) -> bool {
     let Some((host, port)) = address.trim_end_matches("/tcp").rsplit_once(':') else {
         return false;

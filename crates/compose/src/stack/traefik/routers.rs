@@ -4,7 +4,7 @@ use cluster_input::quote::excerpt;
 use cluster_pb::types::v1 as pb;
 use cluster_values::{parse_digits, route};
 
-use super::labels::{LabelledService, TraefikLabel, local_name, pairs};
+use super::labels::{LabelledService, TraefikLabel, pairs, strip_provider_suffix};
 use super::middlewares::MiddlewareChain;
 use super::proxy::{EntryPoint, TraefikConfig, is_traefik};
 use super::rule::{self, RuleAlternative};
@@ -35,9 +35,9 @@ pub struct RouteCandidate {
     pub scheme: RouterScheme,
     pub redirects_to_https: bool,
     /// The index of the service that receives the requests.
-    pub target: Option<usize>,
+    pub target_service: Option<usize>,
     /// The router's middlewares and unsupported settings, such as TLS options. Any of them may restrict access.
-    pub protections: Vec<String>,
+    pub access_controls: Vec<String>,
     /// The route, or the reason why there is none.
     pub route: Result<pb::Route, StackNotice>,
 }
@@ -57,7 +57,9 @@ pub fn collect_candidates(
                 .push(label.notice("no route: only HTTP has routes; publish the port in `ports`"));
         }
         for (name, labels) in &service.routers {
-            match (TraefikRouter { name, labels, index, services, proxy }).candidates() {
+            match (TraefikRouter { name, labels, service_index: index, services, proxy })
+                .candidates()
+            {
                 Ok(found) => candidates.extend(found),
                 Err(notice) => notices.push(super::overlap::no_route_notice("", notice)),
             }
@@ -73,7 +75,8 @@ pub fn collect_candidates(
 
 /// Returns whether Traefik would read the service's labels and `x-routes` does not override them.
 fn labels_apply(service: &LabelledService<'_>, proxy: Option<&TraefikConfig>) -> bool {
-    let is_served = proxy.is_none_or(|config| config.serves(service.member, service.is_enabled));
+    let is_served =
+        proxy.is_none_or(|config| config.reads_labels_of(service.member, service.is_enabled));
     is_served && service.is_enabled != Some(false) && service.field.get(ROUTES_KEY).is_none()
 }
 
@@ -92,7 +95,7 @@ struct TraefikRouter<'a> {
     name: &'a str,
     labels: &'a [TraefikLabel],
     /// The index of the service that has these labels.
-    index: usize,
+    service_index: usize,
     services: &'a [LabelledService<'a>],
     proxy: Option<&'a TraefikConfig>,
 }
@@ -102,7 +105,9 @@ impl TraefikRouter<'_> {
         self.labels.iter().find(|label| label.key == key)
     }
 
-    /// Returns the router's candidates. Fails only for a router that takes no requests away from other routers.
+    /// Returns the router's candidates. An unusable router normally yields candidates whose `route` is an error, so
+    /// that the overlap check still sees it. This function fails only if the router cannot compete with other routers
+    /// for requests.
     fn candidates(&self) -> Result<Vec<RouteCandidate>, StackNotice> {
         // Traefik's internal pages, such as its dashboard, are removed together with Traefik.
         if self.get("service").is_some_and(|label| label.value.ends_with("@internal"))
@@ -123,7 +128,10 @@ impl TraefikRouter<'_> {
         } = self.entry_settings(rule)?;
         let referrer = self.get("middlewares").unwrap_or(rule);
         protections.extend(
-            self.get("middlewares").into_iter().flat_map(TraefikLabel::list).map(str::to_owned),
+            self.get("middlewares")
+                .into_iter()
+                .flat_map(TraefikLabel::comma_separated)
+                .map(str::to_owned),
         );
         let mut chain = MiddlewareChain::default();
         let chain_result =
@@ -152,8 +160,8 @@ impl TraefikRouter<'_> {
             priority: priority.filter(|priority| *priority != 0).unwrap_or(rule_len),
             scheme,
             redirects_to_https: redirects || chain.redirects_to_https,
-            target: target.clone().ok(),
-            protections: protections.iter().map(|name| local_name(name)).collect(),
+            target_service: target.clone().ok(),
+            access_controls: protections.iter().map(|name| strip_provider_suffix(name)).collect(),
         };
         Ok(alternatives.into_iter().map(candidate).collect())
     }
@@ -165,7 +173,8 @@ impl TraefikRouter<'_> {
         let has_tls = self.labels.iter().any(requests_tls);
         let configured =
             self.proxy.map(|proxy| &proxy.entry_points).filter(|configured| !configured.is_empty());
-        let named = self.get("entrypoints").filter(|label| label.list().next().is_some());
+        let named =
+            self.get("entrypoints").filter(|label| label.comma_separated().next().is_some());
         let entry = |name: &str| {
             let name = name.to_ascii_lowercase();
             let is_secure = HTTPS_ENTRY_POINTS.contains(&name.as_str());
@@ -177,7 +186,7 @@ impl TraefikRouter<'_> {
             Some(EntryPoint { has_tls: base.has_tls || is_secure, ..base })
         };
         let mut entries: Vec<EntryPoint> = match named {
-            Some(label) => label.list().filter_map(entry).collect(),
+            Some(label) => label.comma_separated().filter_map(entry).collect(),
             None => {
                 configured.into_iter().flat_map(|configured| configured.values().cloned()).collect()
             }
@@ -197,7 +206,9 @@ impl TraefikRouter<'_> {
                 return Err(label.notice(format!("entry point `{name}` may be a private port")));
             }
             _ if has_tls || entries.iter().any(|entry| entry.has_tls) => RouterScheme::Https,
-            None if !redirects && !self.proxy.is_some_and(TraefikConfig::is_plain) => {
+            None if !redirects
+                && !self.proxy.is_some_and(TraefikConfig::defaults_to_plain_http) =>
+            {
                 RouterScheme::Unknown
             }
             _ => RouterScheme::Http,
@@ -213,7 +224,7 @@ impl TraefikRouter<'_> {
 
     /// Returns a notice if a label of the router is unsupported, or if a related label is invalid.
     fn find_unsupported(&self, rule: &TraefikLabel) -> Option<StackNotice> {
-        let service = self.services.get(self.index)?;
+        let service = self.services.get(self.service_index)?;
         if let Some(label) = &service.invalid_label {
             return Some(label.notice("this label is unknown, or is there twice with two values"));
         }
@@ -247,13 +258,14 @@ impl TraefikRouter<'_> {
         rule: &TraefikLabel,
         route: &mut pb::Route,
     ) -> Result<usize, StackNotice> {
-        let own_services = self.services.get(self.index).map(|service| &service.services);
+        let own_services =
+            self.services.get(self.service_index).map(|service| &service.traefik_services);
         let (index, labels): (usize, &[TraefikLabel]) = match self.get("service") {
             Some(label) => {
-                let name = local_name(&label.value);
+                let name = strip_provider_suffix(&label.value);
                 let services = self.services.iter().enumerate();
                 let found: Vec<_> = services
-                    .filter_map(|(index, owner)| Some((index, owner.services.get(&name)?)))
+                    .filter_map(|(index, owner)| Some((index, owner.traefik_services.get(&name)?)))
                     .collect();
                 let [(index, labels)] = found[..] else {
                     let name = excerpt(&label.value);
@@ -265,7 +277,7 @@ impl TraefikRouter<'_> {
                 return Err(rule.notice("the router does not say which of the services it means"));
             }
             None => (
-                self.index,
+                self.service_index,
                 own_services
                     .and_then(|own_services| own_services.values().next())
                     .map_or(&[], |group| group),
@@ -295,24 +307,26 @@ impl TraefikRouter<'_> {
         rule: &TraefikLabel,
         target: usize,
     ) -> Result<pb::Route, StackNotice> {
-        if let Some(unsupported) = &matcher.unsupported {
+        if let Some(unsupported) = &matcher.unsupported_matcher {
             return Err(
                 rule.notice(format!("routes match hosts and prefixes, not `{unsupported}`"))
             );
         }
         let path = matcher
-            .prefix
+            .path_prefix
             .strip_suffix('/')
             .filter(|trimmed| !trimmed.is_empty())
-            .unwrap_or(&matcher.prefix);
+            .unwrap_or(&matcher.path_prefix);
         let mut route =
             pb::Route { host: matcher.host.clone(), path: path.to_owned(), ..chain.route.clone() };
         if let Some(label) = &chain.strip_prefixes {
             // Traefik strips the first matching prefix.
             let overlaps = |stripped: &&str| {
-                stripped.starts_with(&matcher.prefix) || matcher.prefix.starts_with(stripped)
+                stripped.starts_with(&matcher.path_prefix)
+                    || matcher.path_prefix.starts_with(stripped)
             };
-            match label.list().find(overlaps).map(|prefix| prefix.trim_end_matches('/')) {
+            match label.comma_separated().find(overlaps).map(|prefix| prefix.trim_end_matches('/'))
+            {
                 None | Some("") => {}
                 Some(prefix) if prefix == path => route.strip = true,
                 Some(_) => return Err(label.notice("a route strips its whole path or nothing")),
@@ -354,7 +368,7 @@ fn apply_load_balancer_label(label: &TraefikLabel, route: &mut pb::Route) -> Res
 /// Returns the container's lowest known port, which Traefik uses if no label sets the port.
 fn lowest_port(service: &LabelledService<'_>) -> Option<u32> {
     let exposed =
-        service.field.get("expose").and_then(|field| field.texts().ok()).unwrap_or_default();
+        service.field.get("expose").and_then(|field| field.string_items().ok()).unwrap_or_default();
     let exposed =
         exposed.iter().filter_map(|port| parse_digits::<u16>(port.trim_end_matches("/tcp")));
     let published = service.member.spec.ports.iter();

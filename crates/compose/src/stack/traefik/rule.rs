@@ -13,14 +13,14 @@ pub const ANY_HOST: &str = "*";
 pub struct RuleAlternative {
     pub host: String,
     /// The path prefix. Traefik compares it character by character, so `/api` also matches `/apis`.
-    pub prefix: String,
+    pub path_prefix: String,
     /// A matcher that routes do not support. If set, only some of the requests for this host and prefix match.
-    pub unsupported: Option<String>,
+    pub unsupported_matcher: Option<String>,
 }
 
 impl RuleAlternative {
     pub fn match_all() -> Self {
-        Self { host: ANY_HOST.to_owned(), prefix: "/".to_owned(), unsupported: None }
+        Self { host: ANY_HOST.to_owned(), path_prefix: "/".to_owned(), unsupported_matcher: None }
     }
 
     /// Returns the alternative for the requests that match both, or `None` if no request can.
@@ -32,14 +32,18 @@ impl RuleAlternative {
         };
         Some(Self {
             host: narrower(&self.host, &other.host, covers_host)?,
-            prefix: narrower(&self.prefix, &other.prefix, |pattern, path| {
+            path_prefix: narrower(&self.path_prefix, &other.path_prefix, |pattern, path| {
                 path.starts_with(pattern)
             })?,
-            unsupported: self.unsupported.clone().or_else(|| other.unsupported.clone()),
+            unsupported_matcher: self
+                .unsupported_matcher
+                .clone()
+                .or_else(|| other.unsupported_matcher.clone()),
         })
     }
 }
 
+/// Returns whether `pattern` (a host name, `*.domain` or `*`) matches `host`.
 pub fn covers_host(pattern: &str, host: &str) -> bool {
     let wildcard = pattern.strip_prefix("*.").zip(host.split_once('.'));
     pattern == ANY_HOST
@@ -58,14 +62,14 @@ pub fn parse(text: &str) -> Result<Vec<RuleAlternative>, String> {
     }
     // Path(`/a`) || PathPrefix(`/a/`) is the Traefik idiom for matching whole path segments.
     let supported: Vec<RuleAlternative> =
-        alternatives.iter().filter(|alt| alt.unsupported.is_none()).cloned().collect();
+        alternatives.iter().filter(|alt| alt.unsupported_matcher.is_none()).cloned().collect();
     alternatives.retain(|alt| {
         let subtree = RuleAlternative {
-            prefix: format!("{}/", alt.prefix),
-            unsupported: None,
+            path_prefix: format!("{}/", alt.path_prefix),
+            unsupported_matcher: None,
             ..alt.clone()
         };
-        alt.unsupported.as_deref() != Some("Path") || !supported.contains(&subtree)
+        alt.unsupported_matcher.as_deref() != Some("Path") || !supported.contains(&subtree)
     });
     Ok(alternatives)
 }
@@ -110,7 +114,7 @@ impl<'a> RuleParser<'a> {
         if self.consume("!") {
             self.parse_term(depth + 1)?;
             return Ok(vec![RuleAlternative {
-                unsupported: Some("!".into()),
+                unsupported_matcher: Some("!".into()),
                 ..RuleAlternative::match_all()
             }]);
         }
@@ -180,17 +184,21 @@ fn convert_matcher(name: &str, argument: &str) -> RuleAlternative {
     match name.to_ascii_lowercase().as_str() {
         "host" | "hostheader" => RuleAlternative { host: normalize_host(argument), ..any },
         "hostregexp" if is_catch_all(argument) => any,
-        "pathprefix" if prefix == argument => RuleAlternative { prefix, ..any },
-        "pathprefix" => {
-            RuleAlternative { prefix, unsupported: Some("PathPrefix with a pattern".into()), ..any }
-        }
+        "pathprefix" if prefix == argument => RuleAlternative { path_prefix: prefix, ..any },
+        "pathprefix" => RuleAlternative {
+            path_prefix: prefix,
+            unsupported_matcher: Some("PathPrefix with a pattern".into()),
+            ..any
+        },
         "path" if prefix == argument => {
-            RuleAlternative { prefix, unsupported: Some("Path".into()), ..any }
+            RuleAlternative { path_prefix: prefix, unsupported_matcher: Some("Path".into()), ..any }
         }
-        "path" => {
-            RuleAlternative { prefix, unsupported: Some("Path with a pattern".into()), ..any }
-        }
-        _ => RuleAlternative { unsupported, ..any },
+        "path" => RuleAlternative {
+            path_prefix: prefix,
+            unsupported_matcher: Some("Path with a pattern".into()),
+            ..any
+        },
+        _ => RuleAlternative { unsupported_matcher: unsupported, ..any },
     }
 }
 
@@ -206,12 +214,13 @@ mod tests {
     use super::*;
 
     fn parse_and_format(text: &str) -> String {
-        let describe = |RuleAlternative { host, prefix, unsupported }| {
-            format!(
-                "{host}{prefix}{}",
-                unsupported.map(|name| format!("[{name}]")).unwrap_or_default()
-            )
-        };
+        let describe =
+            |RuleAlternative { host, path_prefix: prefix, unsupported_matcher: unsupported }| {
+                format!(
+                    "{host}{prefix}{}",
+                    unsupported.map(|name| format!("[{name}]")).unwrap_or_default()
+                )
+            };
         parse(text).unwrap().into_iter().map(describe).collect::<Vec<_>>().join(" ")
     }
 

@@ -11,12 +11,13 @@ use crate::stack::routes::is_web_port;
 
 /// Describes each unsupported setting, with its replacement if there is one. Values are omitted, because they may be
 /// secret.
-pub fn describe(settings: &[(String, String)], spec: &pb::ServiceSpec) -> Vec<String> {
+pub fn describe_settings(settings: &[(String, String)], spec: &pb::ServiceSpec) -> Vec<String> {
     let mut found = Vec::new();
     for (key, value) in settings {
         let parts: Vec<&str> = key.split('.').collect();
         if !is_harmless(&parts, value, spec) {
-            let advice = advice(&parts).map(|text| format!(" ({text})")).unwrap_or_default();
+            let advice =
+                replacement_hint(&parts).map(|text| format!(" ({text})")).unwrap_or_default();
             found.push(format!("`--{key}`{advice}"));
         }
     }
@@ -64,7 +65,7 @@ fn is_harmless(key: &[&str], value: &str, spec: &pb::ServiceSpec) -> bool {
         | ["providers" | "docker" | "constraints" | "defaultentrypoints", ..]
         | ["entrypoints", _, "asdefault"]
         | ["entrypoints", _, "http", "middlewares" | "redirections" | "tls", ..]
-        // Clients fall back to HTTP/2, and routes retry requests automatically.
+        // HTTP/3 and retries need no equivalent: clients fall back to HTTP/2, and routes retry automatically.
         | ["entrypoints", _, "http3", ..]
         | ["experimental", "http3"]
         | ["retry", ..] => true,
@@ -97,7 +98,7 @@ fn is_published_at_other_port(address: &str, spec: &pb::ServiceSpec) -> bool {
     published.any(|mapping| Some(mapping.target) == port && ![80, 443].contains(&mapping.published))
 }
 
-fn advice(key: &[&str]) -> Option<&'static str> {
+fn replacement_hint(key: &[&str]) -> Option<&'static str> {
     Some(match key {
         ["entrypoints"] | ["entrypoints", _, "address"] => "routes serve only ports 80 and 443",
         ["entrypoints", _, "proxyprotocol", ..] => {

@@ -46,7 +46,8 @@ fn convert_segment(name: &str, properties: &BTreeMap<&str, &TraefikLabel>) -> Ve
         location: from.location.clone(),
     };
     let Some(rule) = properties.get("frontend.rule") else {
-        // Traefik generates a host name for such a segment. The router created here has no rule, so it gets a notice.
+        // Without a rule, Traefik 1 generates a host name, which routes cannot reproduce. Create a router without a
+        // rule, so that the user gets a notice.
         let router = |from: &&TraefikLabel| {
             new_label(from, format!("http.routers.{name}.service"), name.into())
         };

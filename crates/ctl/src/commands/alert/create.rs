@@ -77,8 +77,8 @@ pub async fn run(args: &AlertCreateArgs, invocation: &mut Invocation) -> Result<
     let mut client = invocation.client()?;
     let request = CreateAlertTargetRequest { target: Some(target) };
     client.create_alert_target(request).await.map_err(with_hint)?;
-    // A misspelt filter would silently match nothing. The target already exists, so a failure to list the services is
-    // ignored.
+    // Warn of filters that match no service, because a misspelt filter would silently suppress all alerts. The target
+    // has already been created, so a failure to list the services does not fail the command.
     if !args.only.is_empty()
         && let Ok(services) = client.all_services(true).await
     {
@@ -109,7 +109,7 @@ pub async fn run(args: &AlertCreateArgs, invocation: &mut Invocation) -> Result<
             .message(&format!("warning: this address probably needs `--format {format}`"));
     }
     invocation.printer.message(&format!("`clusterctl alert test {}` tries it", args.name));
-    invocation.printer.data(&args.name)
+    invocation.printer.print_line(&args.name)
 }
 
 fn matches_filter(filter: &str, service: &Service) -> bool {

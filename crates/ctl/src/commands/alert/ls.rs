@@ -9,23 +9,23 @@ use serde_json::{Value, json};
 
 use crate::invocation::Invocation;
 use crate::output::{OutputArgs, OutputFormat, Table};
-use crate::text::ago;
+use crate::text::format_time_ago;
 
 #[derive(Debug, clap::Args)]
 pub struct AlertLsArgs {
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 pub async fn run(args: &AlertLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let request = ListAlertsRequest { stale: args.show.stale };
+    let request = ListAlertsRequest { stale: args.output_args.stale };
     let response = invocation.client()?.list_alerts(request).await?;
     let view = AlertsView::from(response.clone());
     let (printer, now_ms) = (&mut invocation.printer, invocation.clock.now_ms());
-    if args.show.quiet {
-        return view.targets.iter().try_for_each(|target| printer.data(&target.name));
+    if args.output_args.quiet {
+        return view.targets.iter().try_for_each(|target| printer.print_line(&target.name));
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return printer.json(&to_json(&view, response));
     }
     let mut targets = Table::new(["NAME", "KIND", "TO", "ONLY", "STATUS"]).wrap_last_column();
@@ -58,14 +58,16 @@ pub async fn run(args: &AlertLsArgs, invocation: &mut Invocation) -> Result<(), 
     }
     let mut troubles = Table::new(["TROUBLE", "SINCE", "WHAT"]).wrap_last_column();
     for trouble in &view.troubles {
-        let since = trouble.since_ms.map(|since_ms| ago(since_ms, now_ms)).unwrap_or_default();
+        let since =
+            trouble.since_ms.map(|since_ms| format_time_ago(since_ms, now_ms)).unwrap_or_default();
         troubles.row([trouble.kind.replace('_', " "), since, one_line(&trouble.text)]);
     }
-    printer.raw(b"\n")?;
+    printer.write_stdout(b"\n")?;
     printer.table(&troubles)
 }
 
-/// Builds the JSON output. The client's released view types cannot gain fields, so newer fields are added here.
+/// Builds the JSON output. The view types in `cluster_client` are a stable API and cannot gain fields, so newer fields
+/// are copied from `response`.
 fn to_json(view: &AlertsView, response: ListAlertsResponse) -> Value {
     let mut json = json!(view);
     for (index, status) in response.targets.into_iter().enumerate() {
@@ -84,12 +86,12 @@ fn format_status(target: &AlertTargetView, now_ms: u64) -> String {
         (Some(since_ms), _) => {
             format!(
                 "fails for {}: {}",
-                duration::rounded(now_ms.saturating_sub(since_ms)),
+                duration::format_rounded(now_ms.saturating_sub(since_ms)),
                 one_line(&target.failure)
             )
         }
         _ if target.kind == "alive" => "called every minute".to_owned(),
-        (None, Some(at_ms)) => format!("delivered {}", ago(at_ms, now_ms)),
+        (None, Some(at_ms)) => format!("delivered {}", format_time_ago(at_ms, now_ms)),
         (None, None) => "nothing sent yet".to_owned(),
     }];
     parts.extend((target.waiting > 0).then(|| format!("{} waiting", target.waiting)));

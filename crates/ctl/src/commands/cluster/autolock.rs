@@ -39,5 +39,5 @@ pub async fn run(args: &ClusterAutolockArgs, invocation: &mut Invocation) -> Res
              manager, run on its machine: cluster-manager unlock --data-dir DIR\n",
         );
     }
-    invocation.printer.data(&key)
+    invocation.printer.print_line(&key)
 }

@@ -7,5 +7,5 @@ use crate::invocation::Invocation;
 
 pub async fn run(invocation: &mut Invocation) -> Result<(), Error> {
     let key = invocation.client()?.get_backup_key(GetBackupKeyRequest {}).await?.key;
-    invocation.printer.data(&key)
+    invocation.printer.print_line(&key)
 }

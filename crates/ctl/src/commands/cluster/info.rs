@@ -1,5 +1,5 @@
 //! `cluster info`: shows the cluster's settings, managers and warnings. A *spare* is a non-voting manager that can
-//! replace a dead one.
+//! replace a dead one. In a *storm*, so many nodes become unreachable at once that their tasks are not replaced.
 
 use cluster_client::view::{ClusterView, DataView, IngressView};
 use cluster_client::{Client, Error};
@@ -16,7 +16,7 @@ use crate::commands::manager::format_reachability;
 use crate::invocation::Invocation;
 use crate::output::{DockerInspectArgs, OutputArgs, OutputFormat, Table, format_pairs};
 use crate::template::docker;
-use crate::text::{ago, format_rfc3339};
+use crate::text::{format_rfc3339, format_time_ago};
 
 #[derive(Debug, clap::Args)]
 pub struct ClusterInfoArgs {
@@ -24,7 +24,7 @@ pub struct ClusterInfoArgs {
     docker: DockerInspectArgs,
 
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 #[derive(serde::Serialize)]
@@ -36,21 +36,23 @@ struct ClusterInfo {
 }
 
 pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let request = GetClusterRequest { stale: args.show.stale, state_hash: !args.show.quiet };
+    let request =
+        GetClusterRequest { stale: args.output_args.stale, state_hash: !args.output_args.quiet };
     let mut client = invocation.client()?;
     let mut view = ClusterView::from(client.get_cluster(request).await?);
-    if args.show.quiet {
-        return invocation.printer.data(&view.id);
+    if args.output_args.quiet {
+        return invocation.printer.print_line(&view.id);
     }
-    // Skip the requests that older managers lack: this command must work with them, because it shows their version.
+    // Skip the requests that older managers do not support. This command must also work with older managers, because
+    // users run it to find out the managers' version.
     if client.knows_routes() {
-        let request = GetIngressSettingsRequest { stale: args.show.stale };
+        let request = GetIngressSettingsRequest { stale: args.output_args.stale };
         view.ingress = client.get_ingress_settings(request).await?.into();
-        add_data_settings(&mut view, args.show.stale, &mut client).await?;
+        add_volume_settings(&mut view, args.output_args.stale, &mut client).await?;
     }
     let mut warning_details = Vec::new();
     if client.lists_warnings() {
-        match client.list_warnings(ListWarningsRequest { stale: args.show.stale }).await {
+        match client.list_warnings(ListWarningsRequest { stale: args.output_args.stale }).await {
             Ok(response) => {
                 view.warnings.extend(response.additional_texts);
                 warning_details.extend(response.warnings.into_iter().map(|warning| {
@@ -64,7 +66,7 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     if let Some(format) = args.docker.custom_format() {
         return invocation.printer.formatted_object(&docker::info_object(&view), format);
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return invocation.printer.json(&ClusterInfo { view, warning_details });
     }
     let rows = [
@@ -83,11 +85,11 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
         ("term, index", format!("{}, {}", view.term, view.index)),
         ("state hash", format_state_hash(&view)),
     ];
-    let data = data_rows(&view.data, invocation.clock.now_ms());
+    let data = volume_setting_rows(&view.data, invocation.clock.now_ms());
     let text = format_pairs(&[&rows[..], &data, &ingress_rows(&view.ingress)].concat());
     let mut table = Table::new(["MANAGER", "ID", "ADDRESS", "STATUS", "HEARD", "HOLDS"]);
     for manager in view.managers {
-        let answering = if manager.answering { " (answering)" } else { "" };
+        let responder_mark = if manager.answering { " (answering)" } else { "" };
         let match_index =
             if manager.matched == 0 { String::new() } else { manager.matched.to_string() };
         let reachability = format_reachability(&manager);
@@ -95,12 +97,12 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
             manager.name,
             manager.id,
             manager.address,
-            format!("{}{answering}", manager.role),
+            format!("{}{responder_mark}", manager.role),
             reachability,
             match_index,
         ]);
     }
-    invocation.printer.raw(format!("{text}\n{table}").as_bytes())?;
+    invocation.printer.write_stdout(format!("{text}\n{table}").as_bytes())?;
     for warning in &view.warnings {
         invocation.printer.message(&format!("warning: {}", one_line(warning)));
     }
@@ -108,7 +110,7 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
 }
 
 /// Adds the volume settings to `view`, with warnings about data that is less protected than the settings require.
-async fn add_data_settings(
+async fn add_volume_settings(
     view: &mut ClusterView,
     stale: bool,
     client: &mut Client,
@@ -116,20 +118,21 @@ async fn add_data_settings(
     let settings = client.get_data_settings(GetDataSettingsRequest { stale }).await?;
     let volumes = client.list_volumes(ListVolumesRequest { stale, measured: false }).await?.volumes;
     let now_ms = client.clock().now_ms();
-    view.warnings
-        .extend(warnings::for_settings(&settings, &volumes, now_ms).map(|warning| warning.text));
-    view.warnings.extend(warnings::for_volumes(&volumes, now_ms));
+    view.warnings.extend(
+        warnings::backup_settings_warning(&settings, &volumes, now_ms).map(|warning| warning.text),
+    );
+    view.warnings.extend(warnings::volume_warning_texts(&volumes, now_ms));
     view.data = settings.into();
     Ok(())
 }
 
 /// Returns the rows for the volume settings. Default values are omitted, as for the ingress settings.
-fn data_rows(view: &DataView, now_ms: u64) -> Vec<(&'static str, String)> {
+fn volume_setting_rows(view: &DataView, now_ms: u64) -> Vec<(&'static str, String)> {
     let mut rows = Vec::new();
     if !view.backup_to.is_empty() {
         rows.push(("backups to", view.backup_to.clone()));
         rows.push(("backup secret", view.backup_credentials.clone()));
-        rows.push(("state backup", ago(view.state_backup_at_ms.unwrap_or(0), now_ms)));
+        rows.push(("state backup", format_time_ago(view.state_backup_at_ms.unwrap_or(0), now_ms)));
     }
     if view.volume_copies > 1 {
         rows.push(("new volumes", format!("{} copies", view.volume_copies)));
@@ -155,7 +158,7 @@ fn ingress_rows(view: &IngressView) -> [(&'static str, String); 8] {
 fn format_snapshot_schedule(view: &ClusterView) -> String {
     match view.snapshot_every_ms {
         0 => "off".to_owned(),
-        ms => format!("every {}, {} kept", duration::exact(ms), view.snapshot_keep),
+        ms => format!("every {}, {} kept", duration::format_exact(ms), view.snapshot_keep),
     }
 }
 
@@ -169,6 +172,6 @@ fn format_state_hash(view: &ClusterView) -> String {
 fn format_spare_policy(view: &ClusterView) -> String {
     match view.replace_dead_managers_after_ms {
         0 => "do not replace dead managers".to_owned(),
-        ms => format!("replace dead managers after {}", duration::exact(ms)),
+        ms => format!("replace dead managers after {}", duration::format_exact(ms)),
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use cluster_client::contexts::Store;
 use cluster_client::{Client, Error};
 use cluster_identity::Context;
-use cluster_input::quote::{one_line, shortened};
+use cluster_input::quote::{one_line, truncate_with_ellipsis};
 use cluster_pb::control::v1::{GetClusterRequest, GetTokenRequest};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
@@ -70,39 +70,39 @@ fn parse_host(text: &str) -> Result<String, String> {
 }
 
 pub async fn run(args: &ClusterInitArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let [first, others @ ..] = args.ssh.as_slice() else {
+    let [first_host, others @ ..] = args.ssh.as_slice() else {
         return Err(Error::usage("--ssh names no machine"));
     };
     let mut completed = Vec::new();
-    let mut cluster = bootstrap(args, first, invocation).await?;
-    completed.push(format!("{first} is the first manager"));
+    let mut admin_context = bootstrap(args, first_host, invocation).await?;
+    completed.push(format!("{first_host} is the first manager"));
     for (role, hosts) in [("manager", others), ("worker", args.workers.as_slice())] {
         for host in hosts {
-            let joined = join(args, &cluster, role, host, invocation).await;
-            joined.map_err(|error| with_progress(error, &completed))?;
+            let joined = join(args, &admin_context, role, host, invocation).await;
+            joined.map_err(|error| with_completed_steps(error, &completed))?;
             completed.push(format!("{host} is a {role}"));
         }
         if role == "manager" {
             // The first manager's context lists only that manager. Save all addresses, so that the context still works
             // if that manager is lost.
-            let addresses = manager_addresses(&cluster, invocation)
+            let addresses = manager_addresses(&admin_context, invocation)
                 .await
-                .map_err(|error| with_progress(error, &completed))?;
-            cluster.managers = addresses;
-            Store::of_user()?.save(&cluster, false)?;
+                .map_err(|error| with_completed_steps(error, &completed))?;
+            admin_context.managers = addresses;
+            Store::of_user()?.save(&admin_context, false)?;
         }
     }
     invocation.printer.message(&format!(
         "done: {} managers, {} workers; `{}` is the current context",
         args.ssh.len(),
         args.workers.len(),
-        cluster.name
+        admin_context.name
     ));
-    invocation.printer.data(&cluster.cluster_id)
+    invocation.printer.print_line(&admin_context.cluster_id)
 }
 
 /// Adds the completed steps to `error`, and a hint on how to resume.
-fn with_progress(mut error: Error, completed: &[String]) -> Error {
+fn with_completed_steps(mut error: Error, completed: &[String]) -> Error {
     error.causes.push(format!("so far: {}", completed.join(", ")));
     error.hint("fix this, then run the same command again: it resumes from here")
 }
@@ -110,10 +110,10 @@ fn with_progress(mut error: Error, completed: &[String]) -> Error {
 /// Creates the cluster on the first manager, and imports its admin context as the current context.
 async fn bootstrap(
     args: &ClusterInitArgs,
-    first: &str,
+    first_host: &str,
     invocation: &mut Invocation,
 ) -> Result<Context, Error> {
-    invocation.printer.message(&format!("{first}: creating the cluster"));
+    invocation.printer.message(&format!("{first_host}: creating the cluster"));
     let mut argv = vec!["cluster-manager", "init", "--quiet", "--cluster-name", &args.cluster_name];
     if let Some(advertise) = &args.advertise {
         argv.extend(["--advertise", advertise]);
@@ -122,9 +122,9 @@ async fn bootstrap(
     if !ignored.is_empty() {
         argv.extend(["--ignore-preflight", &ignored]);
     }
-    run_remote(args, first, &argv, None).await?;
-    invocation.printer.message(&format!("{first}: fetching the context"));
-    let text = run_remote(args, first, &["cat", ADMIN_CONTEXT_PATH], None).await?;
+    run_remote(args, first_host, &argv, None).await?;
+    invocation.printer.message(&format!("{first_host}: fetching the context"));
+    let text = run_remote(args, first_host, &["cat", ADMIN_CONTEXT_PATH], None).await?;
     let dir = create_temp_dir()?;
     let path = dir.path().join("admin.json");
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
@@ -150,16 +150,16 @@ fn create_temp_dir() -> Result<tempfile::TempDir, Error> {
 
 async fn join(
     args: &ClusterInitArgs,
-    cluster: &Context,
+    admin_context: &Context,
     role: &'static str,
     host: &str,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
     invocation.printer.message(&format!("{host}: joining as a {role}"));
-    let mut client = Client::new(cluster, invocation.global.timeout)?;
+    let mut client = Client::new(admin_context, invocation.global.timeout)?;
     let request = GetTokenRequest { role: role.to_owned(), rotate: false };
     let token = client.get_token(request).await?.token;
-    let managers = manager_addresses(cluster, invocation).await?;
+    let managers = manager_addresses(admin_context, invocation).await?;
     let program = format!("cluster-{role}");
     let mut argv = vec![program.as_str(), "join", "--token", "-"];
     let ignored = args.ignore_preflight.join(",");
@@ -172,10 +172,10 @@ async fn join(
 
 /// Returns the addresses of all managers.
 async fn manager_addresses(
-    cluster: &Context,
+    admin_context: &Context,
     invocation: &Invocation,
 ) -> Result<Vec<String>, Error> {
-    let mut client = Client::new(cluster, invocation.global.timeout)?;
+    let mut client = Client::new(admin_context, invocation.global.timeout)?;
     let response =
         client.get_cluster(GetClusterRequest { stale: true, ..Default::default() }).await?;
     Ok(response.managers.into_iter().map(|manager| manager.address).collect())
@@ -186,9 +186,9 @@ async fn run_remote(
     args: &ClusterInitArgs,
     host: &str,
     argv: &[&str],
-    input: Option<&str>,
+    stdin_text: Option<&str>,
 ) -> Result<String, Error> {
-    let result = tokio::time::timeout(STEP_TIMEOUT, run_ssh(args, host, argv, input)).await;
+    let result = tokio::time::timeout(STEP_TIMEOUT, run_ssh(args, host, argv, stdin_text)).await;
     let timed_out =
         |_| Error::timed_out(format!("{host}: did not finish within {} s", STEP_TIMEOUT.as_secs()));
     let (code, stdout, stderr) = result.map_err(timed_out)??;
@@ -200,7 +200,8 @@ async fn run_remote(
         SSH_FAILED => Error::unreachable(format!("{host}: ssh failed")),
         _ => Error::refused(message),
     };
-    error.causes = stderr.lines().map(|line| shortened(&one_line(line), 300)).collect();
+    error.causes =
+        stderr.lines().map(|line| truncate_with_ellipsis(&one_line(line), 300)).collect();
     Err(match code {
         SSH_FAILED => error.hint(format!(
             "`ssh {host} true` must work without a prompt: set up a key or an agent, and accept \
@@ -216,7 +217,7 @@ async fn run_ssh(
     args: &ClusterInitArgs,
     host: &str,
     argv: &[&str],
-    input: Option<&str>,
+    stdin_text: Option<&str>,
 ) -> Result<(i32, String, String), Error> {
     let ssh_error = |error: std::io::Error| {
         Error::refused(format!("cannot run {}", args.ssh_program.to_string_lossy()))
@@ -242,7 +243,7 @@ async fn run_ssh(
         .map_err(ssh_error)?;
     if let Some(mut stdin) = child.stdin.take() {
         // If the command exits before reading its input, its output explains why.
-        let _ = stdin.write_all(input.unwrap_or_default().as_bytes()).await;
+        let _ = stdin.write_all(stdin_text.unwrap_or_default().as_bytes()).await;
     }
     let output = child.wait_with_output().await.map_err(ssh_error)?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

@@ -55,7 +55,7 @@ pub async fn run(args: &ClusterTokenArgs, invocation: &mut Invocation) -> Result
     let request = GetTokenRequest { role: role.to_owned(), rotate: args.rotate };
     let token = client.get_token(request).await?.token;
     if args.quiet {
-        return invocation.printer.data(&token);
+        return invocation.printer.print_line(&token);
     }
     // Joining nodes must reach the managers' own addresses, which may differ from the addresses in the context.
     let cluster =
@@ -69,7 +69,7 @@ pub async fn run(args: &ClusterTokenArgs, invocation: &mut Invocation) -> Result
         invocation.printer.message(&format!("the previous {role} token no longer works"));
     }
     invocation.printer.message(&format!("To add a {role}, run this as root on its machine:\n"));
-    invocation.printer.data(&join_command(role, &token, &managers))
+    invocation.printer.print_line(&join_command(role, &token, &managers))
 }
 
 /// Returns the shell command that joins a node. `echo` is a shell builtin, so the token appears in no process list.

@@ -15,5 +15,5 @@ pub struct ClusterUnlockKeyArgs {
 pub async fn run(args: &ClusterUnlockKeyArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = GetUnlockKeyRequest { rotate: args.rotate };
     let key = invocation.client()?.get_unlock_key(request).await?.unlock_key;
-    invocation.printer.data(&key)
+    invocation.printer.print_line(&key)
 }

@@ -15,7 +15,7 @@ use self::data::DataSettingsArgs;
 use self::ingress::IngressSettingsArgs;
 use self::mail::MailSettingsArgs;
 use crate::commands::service::PlacementStrategy;
-use crate::commands::service::registry::warn;
+use crate::commands::service::registry::print_warnings;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
@@ -58,7 +58,7 @@ pub struct ClusterUpdateArgs {
     ingress: IngressSettingsArgs,
 
     #[command(flatten)]
-    data: DataSettingsArgs,
+    volume_settings: DataSettingsArgs,
 
     #[command(flatten)]
     mail: MailSettingsArgs,
@@ -66,7 +66,7 @@ pub struct ClusterUpdateArgs {
 
 pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let strategy = args.strategy.map(|strategy| strategy.as_str().to_owned()).unwrap_or_default();
-    let general = UpdateClusterRequest {
+    let general_request = UpdateClusterRequest {
         version: 0,
         strategy,
         replace_dead_managers_after_ms: args.replace_dead_managers_after,
@@ -76,9 +76,9 @@ pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Resul
     };
     let updates_security = args.cert_validity.is_some() || args.rotate_data_keys;
     let ingress_request = args.ingress.to_request()?;
-    let data_request = args.data.to_request();
+    let data_request = args.volume_settings.to_request();
     let mail_request = args.mail.to_request()?;
-    if general == UpdateClusterRequest::default()
+    if general_request == UpdateClusterRequest::default()
         && !updates_security
         && ingress_request.is_none()
         && data_request.is_none()
@@ -91,20 +91,21 @@ pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Resul
     let cluster = client.get_cluster(GetClusterRequest::default()).await?;
     // Each group of settings is a separate request, so a later request can be rejected after an earlier one was
     // applied.
-    let mut applied = Vec::new();
+    let mut applied_groups = Vec::new();
     let apply_all = async {
-        if general != UpdateClusterRequest::default() {
-            let request = UpdateClusterRequest { version: cluster.object_version, ..general };
+        if general_request != UpdateClusterRequest::default() {
+            let request =
+                UpdateClusterRequest { version: cluster.object_version, ..general_request };
             client.update_cluster(request).await?;
-            applied.push("general");
+            applied_groups.push("general");
         }
         if let Some(request) = data_request {
-            data::update(request, &mut client, &mut invocation.printer).await?;
-            applied.push("volume");
+            data::update_volume_settings(request, &mut client, &mut invocation.printer).await?;
+            applied_groups.push("volume");
         }
         if let Some(request) = mail_request {
             client.update_mail_settings(request).await?;
-            applied.push("mail");
+            applied_groups.push("mail");
         }
         if updates_security {
             let request = UpdateSecurityRequest {
@@ -113,23 +114,23 @@ pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Resul
                 ..Default::default()
             };
             client.update_security(request).await?;
-            applied.push("security");
+            applied_groups.push("security");
         }
         if let Some(request) = ingress_request {
             let updated =
                 client.update_ingress_settings(request).await.map_err(ingress::with_flag_name)?;
-            warn(invocation, &updated.warnings);
+            print_warnings(invocation, &updated.warnings);
         }
         Ok::<(), Error>(())
     };
     if let Err(error) = Box::pin(apply_all).await {
-        if !applied.is_empty() {
-            let groups = applied.join(" and ");
+        if !applied_groups.is_empty() {
+            let groups = applied_groups.join(" and ");
             invocation
                 .printer
                 .message(&format!("The {groups} settings were changed before this error:"));
         }
         return Err(error);
     }
-    invocation.printer.data(&cluster.id)
+    invocation.printer.print_line(&cluster.id)
 }

@@ -56,7 +56,7 @@ pub async fn run(args: &ContextCreateArgs, invocation: &mut Invocation) -> Resul
     let printer = &mut invocation.printer;
     if to_stdout {
         let text = context.encode().map_err(|error| with_revoke_hint(Error::caused(&error)))?;
-        return printer.raw(&text);
+        return printer.write_stdout(&text);
     }
     context.save(&path).map_err(|error| with_revoke_hint(Error::caused(&error)))?;
     let path = path.display().to_string();
@@ -64,7 +64,7 @@ pub async fn run(args: &ContextCreateArgs, invocation: &mut Invocation) -> Resul
         "{name} uses it with `clusterctl context import FILE` or --context-file; it holds the key, so hand it \
          over secretly"
     ));
-    printer.data(&path)
+    printer.print_line(&path)
 }
 
 #[cfg(test)]

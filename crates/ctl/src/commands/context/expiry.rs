@@ -7,7 +7,8 @@ use cluster_input::duration;
 /// Commands warn during the last 14 days of a certificate's validity.
 const WARNING_PERIOD_S: u64 = 14 * 86_400;
 
-/// Returns the warning if the certificate expires soon. Stored contexts are renewed automatically before that point.
+/// Returns a warning if the certificate of the selected context expires soon. Contexts in the context store are renewed
+/// automatically before that point.
 pub fn warning(selection: &Selection) -> Option<String> {
     let path = selection.path().ok()?;
     let leaf = LeafCertificate::from_pem(&Context::load(&path).ok()?.chain_pem).ok()?;
@@ -24,8 +25,8 @@ fn time_left_if_expiring(leaf: &LeafCertificate, now: u64) -> Option<String> {
     let remaining = leaf.not_after.checked_sub(now)?;
     let is_renewal_due = now >= renew_at(leaf.not_before, leaf.not_after, 0.0);
     (is_renewal_due && remaining <= WARNING_PERIOD_S).then(|| match remaining / 86_400 {
-        0 => duration::exact(remaining * 1000),
-        days => duration::exact(days * 86_400_000),
+        0 => duration::format_exact(remaining * 1000),
+        days => duration::format_exact(days * 86_400_000),
     })
 }
 

@@ -39,7 +39,7 @@ pub fn run(args: &ContextImportArgs, invocation: &mut Invocation) -> Result<(), 
         None => prepend_managers(&mut context, &args.manager),
     }
     let store = Store::of_user()?;
-    let replaced = user_change(&store, &context);
+    let replaced = detect_user_change(&store, &context);
     store.save(&context, args.force)?;
     if let Some((old_user, new_user)) = replaced {
         invocation.printer.message(&format!(
@@ -48,11 +48,11 @@ pub fn run(args: &ContextImportArgs, invocation: &mut Invocation) -> Result<(), 
         ));
     }
     store.set_current(&context.name)?;
-    invocation.printer.data(&context.name)
+    invocation.printer.print_line(&context.name)
 }
 
 /// Returns the old and the new user if `context` would replace a stored context of another user.
-fn user_change(store: &Store, context: &Context) -> Option<(String, String)> {
+fn detect_user_change(store: &Store, context: &Context) -> Option<(String, String)> {
     let user = |context: &Context| {
         let user = LeafCertificate::from_pem(&context.chain_pem).ok()?.user;
         Some(user.unwrap_or_else(|| ADMIN_FILE.to_owned()))
@@ -69,7 +69,7 @@ fn prepend_managers(context: &mut Context, managers: &[String]) {
     let mut all = managers.to_vec();
     all.extend(context.contacts().into_iter().filter(|address| !managers.contains(address)));
     context.managers = all;
-    // Learned addresses would otherwise be tried before the given managers.
+    // Clear the addresses that were learned from the cluster, which would otherwise be tried before the given managers.
     context.learned.clear();
 }
 

@@ -34,7 +34,7 @@ pub fn run(args: &ContextLsArgs, invocation: &mut Invocation) -> Result<(), Erro
     let rows: Vec<ContextRow> =
         store.names()?.into_iter().map(|name| load_row(&store, name, &current)).collect();
     if args.quiet {
-        return rows.iter().try_for_each(|row| invocation.printer.data(&row.name));
+        return rows.iter().try_for_each(|row| invocation.printer.print_line(&row.name));
     }
     if args.output == OutputFormat::Json {
         return invocation.printer.json(&rows);

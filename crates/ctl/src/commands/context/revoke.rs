@@ -22,7 +22,7 @@ pub async fn run(args: &ContextRevokeArgs, invocation: &mut Invocation) -> Resul
                 "no copy of admin.json works any more; managers that keep the file write a new one within seconds",
             );
         }
-        invocation.printer.data(name)
+        invocation.printer.print_line(name)
     })
     .await
 }

@@ -16,7 +16,7 @@ pub fn run(args: &ContextRmArgs, invocation: &mut Invocation) -> Result<(), Erro
     let store = Store::of_user()?;
     for name in &args.contexts {
         store.remove(name)?;
-        invocation.printer.data(name)?;
+        invocation.printer.print_line(name)?;
     }
     Ok(())
 }

@@ -13,5 +13,5 @@ pub struct ContextUseArgs {
 
 pub fn run(args: &ContextUseArgs, invocation: &mut Invocation) -> Result<(), Error> {
     Store::of_user()?.set_current(&args.name)?;
-    invocation.printer.data(&args.name)
+    invocation.printer.print_line(&args.name)
 }

@@ -33,7 +33,7 @@ struct ContextView {
 pub fn run(args: &ContextShowArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let context = match &args.name {
         Some(name) => Store::of_user()?.load(name)?,
-        None => invocation.global.selection().load()?,
+        None => invocation.global.context_selection().load()?,
     };
     let identity = context.identity().map_err(|error| Error::caused(&error))?;
     let leaf = identity.leaf().map_err(|error| Error::caused(&error))?;
@@ -58,5 +58,5 @@ pub fn run(args: &ContextShowArgs, invocation: &mut Invocation) -> Result<(), Er
         ("user", if view.user.is_empty() { "that of admin.json".to_owned() } else { view.user }),
         ("expires", format_rfc3339(view.expires_at_ms)),
     ]);
-    invocation.printer.raw(text.as_bytes())
+    invocation.printer.write_stdout(text.as_bytes())
 }

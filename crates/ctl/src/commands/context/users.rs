@@ -6,12 +6,12 @@ use serde::Serialize;
 
 use crate::invocation::Invocation;
 use crate::output::{OutputArgs, OutputFormat, Table};
-use crate::text::{ago, format_rfc3339};
+use crate::text::{format_rfc3339, format_time_ago};
 
 #[derive(Debug, clap::Args)]
 pub struct ContextUsersArgs {
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 #[derive(Serialize)]
@@ -24,14 +24,14 @@ struct UserView {
 }
 
 pub async fn run(args: &ContextUsersArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let request = ListUsersRequest { stale: args.show.stale };
+    let request = ListUsersRequest { stale: args.output_args.stale };
     let users = invocation.client()?.list_users(request).await?.users;
     let rows: Vec<UserView> = users.into_iter().map(to_view).collect();
     let printer = &mut invocation.printer;
-    if args.show.quiet {
-        return rows.iter().try_for_each(|row| printer.data(&row.name));
+    if args.output_args.quiet {
+        return rows.iter().try_for_each(|row| printer.print_line(&row.name));
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return printer.json(&rows);
     }
     let now = invocation.clock.now_ms();
@@ -39,10 +39,10 @@ pub async fn run(args: &ContextUsersArgs, invocation: &mut Invocation) -> Result
     for row in rows {
         let expires = match row.expires_at_ms {
             0 => "renewed by managers".to_owned(),
-            at_ms if at_ms < now => format!("expired {}", ago(at_ms, now)),
+            at_ms if at_ms < now => format!("expired {}", format_time_ago(at_ms, now)),
             at_ms => format_rfc3339(at_ms),
         };
-        table.row([row.name, ago(row.created_at_ms, now), row.created_by, expires]);
+        table.row([row.name, format_time_ago(row.created_at_ms, now), row.created_by, expires]);
     }
     printer.table(&table)
 }

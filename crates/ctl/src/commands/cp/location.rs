@@ -42,8 +42,8 @@ pub struct UnpackTarget {
     pub name: String,
 }
 
-/// If `to` is an existing directory, the source is copied into it under its own name. Otherwise it is copied into the
-/// parent of `to`, under the name of `to`.
+/// Determines where the archive is unpacked. If `to` is an existing directory, the source is copied into it under the
+/// source's name. Otherwise the source is copied into the parent of `to`, under the name of `to`.
 pub fn unpack_target(from: &str, to: &str, dest_kind: PathKind) -> UnpackTarget {
     if dest_kind == PathKind::Directory {
         return UnpackTarget { dir: to.to_owned(), name: base_name(from) };

@@ -1,4 +1,5 @@
-//! Transfers an archive between the copier process in the container and local files or standard streams.
+//! Transfers a tar archive between the *copier*, the process that packs or unpacks files in the container, and local
+//! files or standard streams.
 
 use std::io::{self, PipeReader, PipeWriter};
 use std::path::PathBuf;
@@ -27,7 +28,7 @@ pub struct LocalEndpoint {
     input: Option<BoxedReader>,
     output: BoxedWriter,
     /// The thread that packs or unpacks local files, if any.
-    thread: Option<ArchiveThread>,
+    archive_thread: Option<ArchiveThread>,
 }
 
 fn pipe_error(error: io::Error) -> Error {
@@ -36,19 +37,23 @@ fn pipe_error(error: io::Error) -> Error {
 
 impl LocalEndpoint {
     pub fn stdout() -> Self {
-        Self { input: None, output: Box::new(tokio::io::stdout()), thread: None }
+        Self { input: None, output: Box::new(tokio::io::stdout()), archive_thread: None }
     }
 
     pub fn stdin() -> Self {
         let input: BoxedReader = Box::new(tokio::io::stdin());
-        Self { input: Some(input), output: Box::new(tokio::io::sink()), thread: None }
+        Self { input: Some(input), output: Box::new(tokio::io::sink()), archive_thread: None }
     }
 
     pub fn unpack_into(dir: PathBuf, keep_owners: bool) -> Result<Self, Error> {
         let (reader, writer): (PipeReader, PipeWriter) = io::pipe().map_err(pipe_error)?;
         let output = pipe::Sender::from_owned_fd(writer.into()).map_err(pipe_error)?;
         let unpack = move || cluster_copy::unpack(reader, &dir, keep_owners);
-        Ok(Self { input: None, output: Box::new(output), thread: Some(std::thread::spawn(unpack)) })
+        Ok(Self {
+            input: None,
+            output: Box::new(output),
+            archive_thread: Some(std::thread::spawn(unpack)),
+        })
     }
 
     pub fn pack_from(path: PathBuf, name: PathBuf, follow: bool) -> Result<Self, Error> {
@@ -57,14 +62,14 @@ impl LocalEndpoint {
             Box::new(pipe::Receiver::from_owned_fd(reader.into()).map_err(pipe_error)?);
         let pack = move || cluster_copy::pack(&path, &name, follow, writer);
         let thread = Some(std::thread::spawn(pack));
-        Ok(Self { input: Some(input), output: Box::new(tokio::io::sink()), thread })
+        Ok(Self { input: Some(input), output: Box::new(tokio::io::sink()), archive_thread: thread })
     }
 }
 
 /// The container of a task.
 pub struct RemoteContainer {
     client: Client,
-    target: String,
+    task_ref: String,
 }
 
 /// The result of looking up a path in the container.
@@ -76,12 +81,12 @@ pub struct PathInfo {
 
 impl RemoteContainer {
     pub fn new(client: Client, target: &str) -> Self {
-        Self { client, target: target.to_owned() }
+        Self { client, task_ref: target.to_owned() }
     }
 
     pub async fn stat(&mut self, path: &str) -> Result<PathInfo, Error> {
         let (output, mut reader) = tokio::io::duplex(MESSAGE_BUFFER_BYTES);
-        let local = LocalEndpoint { input: None, output: Box::new(output), thread: None };
+        let local = LocalEndpoint { input: None, output: Box::new(output), archive_thread: None };
         let link_target = self.copy(Action::Look(path.to_owned()), local).await?;
         let mut kind = String::new();
         let read = reader.read_to_string(&mut kind).await;
@@ -100,11 +105,11 @@ impl RemoteContainer {
 
     /// Runs `action` in the container, connected to `local`. Returns the warnings of a successful copy.
     pub async fn copy(&mut self, action: Action, local: LocalEndpoint) -> Result<String, Error> {
-        let LocalEndpoint { input, output, thread } = local;
-        let copies_files = thread.is_some();
+        let LocalEndpoint { input, output, archive_thread: thread } = local;
+        let uses_local_files = thread.is_some();
         let copy = Some(CopyFiles { action: Some(action) });
         let start = ExecStart {
-            target: self.target.clone(),
+            target: self.task_ref.clone(),
             input: input.is_some(),
             copy,
             ..ExecStart::default()
@@ -115,11 +120,11 @@ impl RemoteContainer {
         let streams = ExecStreams {
             input,
             output,
-            errors: Box::new(errors),
-            terminal: false,
+            error_output: Box::new(errors),
+            has_terminal: false,
             raw_mode: false,
-            local_signals: true,
-            transferred: transferred.clone(),
+            aborts_on_signal: true,
+            transferred_bytes: transferred.clone(),
         };
         let mut stderr = String::new();
         let (exit, _) = tokio::join!(
@@ -136,7 +141,7 @@ impl RemoteContainer {
             let size = format_bytes(transferred.load(Ordering::Relaxed));
             let message = format!("the copy broke off after {size}: {}", cause.message);
             let error = Error { message, ..cause };
-            if copies_files { error.hint(PARTIAL_FILE_HINT) } else { error }
+            if uses_local_files { error.hint(PARTIAL_FILE_HINT) } else { error }
         };
         let exit = match self.client.or_refusal(exit).await {
             Ok(exit) => exit,

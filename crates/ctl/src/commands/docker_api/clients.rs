@@ -35,7 +35,7 @@ struct PooledClient<'a> {
 impl Clients {
     pub fn new(global: &GlobalArgs) -> Result<Self, Error> {
         // Select the context by its file, so that a later `context use` does not switch the socket to another cluster.
-        let selection = Selection { file: Some(global.selection().path()?), name: None };
+        let selection = Selection { file: Some(global.context_selection().path()?), name: None };
         let permits = Semaphore::new(MAX_CONCURRENT_REQUESTS);
         Ok(Self { selection, timeout: global.timeout, permits, idle: Mutex::default() })
     }
@@ -55,8 +55,8 @@ impl Clients {
         Ok(PooledClient { client, opened_at, _permit })
     }
 
-    /// Returns a client to the pool. A client that lost its manager or reached an older manager is dropped instead,
-    /// because a new client tries all managers.
+    /// Returns a client to the pool, and converts the error of its request. A client that lost its connection, or whose
+    /// manager is too old for the Docker API, is dropped instead, so that its replacement tries all managers again.
     fn give_back<T>(
         &self,
         borrowed: PooledClient<'_>,
@@ -94,8 +94,9 @@ fn failure(error: Error) -> ApiError {
     ApiError::new(code, message)
 }
 
-/// Wraps a response stream, which takes exclusive ownership of its client. A few unread streams, as with `docker logs |
-/// less`, fill the flow-control window of their connection and would block all other requests on it.
+/// Wraps a response stream together with its client, which is never returned to the pool. A few unread streams, as with
+/// `docker logs | less`, fill the flow-control window of their connection, and would block all other requests that
+/// shared it.
 fn streamed<T: Send + 'static>(client: Client, responses: Streaming<T>) -> RpcStream<T> {
     let to_failure = move |status: tonic::Status| {
         let _keep_alive = &client;

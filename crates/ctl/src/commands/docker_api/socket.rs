@@ -62,7 +62,7 @@ fn default_path() -> Result<PathBuf, Error> {
         None => {
             let store = Store::of_user()?;
             let dir = store.folder();
-            // If this fails, listening fails too, and that error names the path.
+            // The error is ignored: without the directory, listening fails too, with an error that names the path.
             let _ = fs::create_dir_all(dir);
             Ok(dir.join(SOCKET_FILE_NAME))
         }

@@ -1,6 +1,6 @@
 //! Formats events as text, with a heading for each day and with effects indented below their cause.
 
-use cluster_input::quote::{one_line, shortened};
+use cluster_input::quote::{one_line, truncate_with_ellipsis};
 use cluster_pb::control::v1::ClusterEvent;
 
 use crate::local_time::UserTimeZone;
@@ -11,27 +11,27 @@ const MAX_LOG_LINE_CHARS: usize = 200;
 pub struct EventFormatter {
     zone: UserTimeZone,
     /// The last day heading: a date with its time zone.
-    day: String,
-    /// The cursor of the last event that was not indented.
+    last_day_heading: String,
+    /// The cursor of the last event that was not indented. Events that it caused are indented below it.
     cause_cursor: String,
 }
 
 impl EventFormatter {
     pub fn new(zone: UserTimeZone) -> Self {
-        Self { zone, day: String::new(), cause_cursor: String::new() }
+        Self { zone, last_day_heading: String::new(), cause_cursor: String::new() }
     }
 
     /// Returns whether no event has been formatted yet.
     pub fn is_empty(&self) -> bool {
-        self.day.is_empty()
+        self.last_day_heading.is_empty()
     }
 
     pub fn format_event(&mut self, event: &ClusterEvent, log: Option<&Vec<String>>) -> Vec<String> {
         let mut lines = Vec::new();
         let (day, time) = self.zone.day_and_time(event.at_ms);
-        if day != self.day {
+        if day != self.last_day_heading {
             lines.push(day.clone());
-            self.day = day;
+            self.last_day_heading = day;
         }
         let is_effect = !event.follows.is_empty() && event.follows == self.cause_cursor;
         if !is_effect {
@@ -42,8 +42,10 @@ impl EventFormatter {
             if is_effect { "  " } else { "" },
             one_line(&event.text)
         ));
-        let log =
-            log.into_iter().flatten().map(|line| one_line(&shortened(line, MAX_LOG_LINE_CHARS)));
+        let log = log
+            .into_iter()
+            .flatten()
+            .map(|line| one_line(&truncate_with_ellipsis(line, MAX_LOG_LINE_CHARS)));
         lines.extend(log.map(|line| format!("            | {line}")));
         lines
     }

@@ -1,7 +1,7 @@
 //! Connects this process's standard streams and signals to a program in a task.
 //!
-//! No code here blocks on a reader or a terminal in the thread that serves the connection. A reader that pauses for
-//! minutes, such as a pager, therefore ends neither the connection nor the program.
+//! The thread that serves the connection never blocks on a write to a pipe or terminal. A consumer of the output that
+//! pauses for minutes, such as a pager, therefore causes no timeout, which would end the connection and the program.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,15 +38,15 @@ pub type BoxedWriter = Box<dyn AsyncWrite + Send + Unpin>;
 pub struct ExecStreams {
     pub input: Option<BoxedReader>,
     pub output: BoxedWriter,
-    pub errors: BoxedWriter,
+    pub error_output: BoxedWriter,
     /// Whether the program has a terminal, whose size follows the local terminal's.
-    pub terminal: bool,
+    pub has_terminal: bool,
     /// Whether the local terminal switches to raw mode when the program starts, so that every key is sent to it.
     pub raw_mode: bool,
     /// Whether signals interrupt the local side instead of being forwarded to the program.
-    pub local_signals: bool,
+    pub aborts_on_signal: bool,
     /// Number of stdin and stdout bytes transferred so far.
-    pub transferred: Arc<AtomicU64>,
+    pub transferred_bytes: Arc<AtomicU64>,
 }
 
 impl ExecStreams {
@@ -54,11 +54,11 @@ impl ExecStreams {
         Self {
             input: interactive.then(|| Box::new(tokio::io::stdin()) as BoxedReader),
             output: Box::new(tokio::io::stdout()),
-            errors: Box::new(tokio::io::stderr()),
-            terminal,
+            error_output: Box::new(tokio::io::stderr()),
+            has_terminal: terminal,
             raw_mode: interactive && terminal,
-            local_signals: false,
-            transferred: Arc::default(),
+            aborts_on_signal: false,
+            transferred_bytes: Arc::default(),
         }
     }
 
@@ -69,7 +69,15 @@ impl ExecStreams {
         responses: Streaming<ExecResponse>,
     ) -> Result<ExecEnded, Error> {
         let credit = Arc::new(Semaphore::new(0));
-        let Self { input, output, errors, terminal, raw_mode, local_signals, transferred } = self;
+        let Self {
+            input,
+            output,
+            error_output: errors,
+            has_terminal: terminal,
+            raw_mode,
+            aborts_on_signal: local_signals,
+            transferred_bytes: transferred,
+        } = self;
         let signals = forward_signals(&requests, local_signals)?;
         let resizes = forward_resizes(terminal, &requests)?;
         tokio::select! {
@@ -141,7 +149,8 @@ async fn write_and_flush(writer: &mut BoxedWriter, bytes: &[u8]) -> std::io::Res
     writer.flush().await
 }
 
-/// Sends input within the flow-control credit, which is granted as the program reads.
+/// Sends input to the program. `credit` has one permit for each byte that may be sent; more permits are granted as the
+/// program reads.
 async fn send_input(
     input: Option<BoxedReader>,
     credit: &Semaphore,
@@ -192,10 +201,10 @@ fn signal_setup_error(error: std::io::Error) -> Error {
     Error::refused("watching for signals").cause(error.to_string())
 }
 
-/// Forwards signals to the program, unless `local_signals` is set. Resolves to the signal that ends the session.
+/// Forwards signals to the program, unless `aborts_on_signal` is set. Resolves to the signal that ends the session.
 fn forward_signals(
     requests: &mpsc::Sender<ExecRequest>,
-    local_signals: bool,
+    aborts_on_signal: bool,
 ) -> Result<impl Future<Output = i32> + use<>, Error> {
     let listeners = FORWARDED_SIGNALS.iter().map(|kind| Ok((kind.as_raw_value(), signal(*kind)?)));
     let listeners: std::io::Result<Vec<(i32, Signal)>> = listeners.collect();
@@ -213,7 +222,7 @@ fn forward_signals(
             let (number, ..) = futures::future::select_all(waits).await;
             let stop_signals = [SignalKind::interrupt(), SignalKind::terminate()];
             stop_count += u32::from(stop_signals.iter().any(|kind| kind.as_raw_value() == number));
-            if local_signals || stop_count >= MAX_STOP_SIGNALS {
+            if aborts_on_signal || stop_count >= MAX_STOP_SIGNALS {
                 return number;
             }
             let item = Some(ToTask::Signal(number.unsigned_abs()));

@@ -118,11 +118,11 @@ fn flow_controlled_input_is_echoed_intact() {
         let streams = ExecStreams {
             input: Some(Box::new(Cursor::new(sent.clone()))),
             output: Box::new(output),
-            errors: Box::new(tokio::io::sink()),
-            terminal: false,
+            error_output: Box::new(tokio::io::sink()),
+            has_terminal: false,
             raw_mode: false,
-            local_signals: false,
-            transferred: Arc::default(),
+            aborts_on_signal: false,
+            transferred_bytes: Arc::default(),
         };
         let mut echoed = Vec::new();
         let (exit, read) =

@@ -36,14 +36,14 @@ pub struct ImageLoadArgs {
 }
 
 pub async fn run(args: &ImageLoadArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let archive = source::open(args.input.as_ref().unwrap_or(&args.archive))?;
+    let archive = source::open_archive(args.input.as_ref().unwrap_or(&args.archive))?;
     let client = invocation.client()?;
     let printer = &mut invocation.printer;
     let nodes = load_on_workers(client, archive, args.node.as_deref(), |node| {
         printer.message(&format!("{node}: loaded"));
     });
     let nodes = nodes.await?;
-    image_names(&nodes).iter().try_for_each(|name| invocation.printer.data(name))?;
+    image_names(&nodes).iter().try_for_each(|name| invocation.printer.print_line(name))?;
     report_skipped_workers(invocation, args.node.as_deref()).await;
     check_node_errors("load the archive", &nodes)
 }
@@ -102,7 +102,7 @@ fn send_chunks(
         let read = archive.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
         read.map_err(|error| Error::refused("reading the archive").cause(error.to_string()))?;
         let request = LoadImagesRequest { node: node.take().unwrap_or_default(), chunk };
-        // If the receiver is gone, it reports the reason.
+        // If the receiver is gone, the request has ended, and its error gives the reason.
         if request.chunk.is_empty() || sender.blocking_send(request).is_err() {
             return Ok(());
         }

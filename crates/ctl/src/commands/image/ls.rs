@@ -112,7 +112,7 @@ pub async fn run(args: &ImageLsArgs, invocation: &mut Invocation) -> Result<(), 
     apply_filters(&mut rows, &args.docker.filter, FILTER_KEYS)?;
     let printer = &mut invocation.printer;
     if args.quiet {
-        rows.iter().try_for_each(|row| printer.data(&row.name))?;
+        rows.iter().try_for_each(|row| printer.print_line(&row.name))?;
     } else if args.output == OutputFormat::Json {
         printer.json(&rows)?;
     } else {
@@ -131,7 +131,7 @@ pub async fn run(args: &ImageLsArgs, invocation: &mut Invocation) -> Result<(), 
             let fields = fields.map(|(name, value)| (name, value.to_owned()));
             let name = if args.no_trunc { row.name } else { shorten_name(&row.name) };
             table.row([name, digest, format_bytes(row.size_bytes), row.nodes.join(", ")]);
-            fields.into_iter().for_each(|(name, value)| table.field(name, value));
+            fields.into_iter().for_each(|(name, value)| table.add_template_field(name, value));
         }
         printer.formatted_table(&table, args.docker.format.as_ref())?;
     }

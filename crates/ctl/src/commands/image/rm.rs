@@ -43,7 +43,7 @@ pub async fn run(args: &ImageRmArgs, invocation: &mut Invocation) -> Result<(), 
             RemoveImagesRequest { image: image.clone(), ..base_request(args.node.as_ref()) };
         let nodes = invocation.client()?.remove_images(request).await?.nodes;
         check_removed(image, args.node.as_deref(), &nodes)?;
-        invocation.printer.data(image)
+        invocation.printer.print_line(image)
     })
     .await;
     report_skipped_workers(invocation, args.node.as_deref()).await;
@@ -69,13 +69,17 @@ pub async fn prune(args: &ImagePruneArgs, invocation: &mut Invocation) -> Result
 }
 
 /// Checks that `image` was removed. A node that did not have the image is not an error, unless no node had it.
-fn check_removed(image: &str, only: Option<&str>, nodes: &[NodeImages]) -> Result<(), Error> {
+fn check_removed(
+    image: &str,
+    node_filter: Option<&str>,
+    nodes: &[NodeImages],
+) -> Result<(), Error> {
     check_node_errors(
         &format!("remove {image}"),
         nodes.iter().filter(|node| !is_image_absent(node)),
     )?;
     if nodes.iter().all(is_image_absent) {
-        let message = match only {
+        let message = match node_filter {
             Some(node) => format!("{node} has no image `{image}`"),
             None => format!("no node that is ready has an image `{image}`"),
         };

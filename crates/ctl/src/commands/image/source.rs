@@ -14,7 +14,7 @@ const CONTAINER_TOOLS: [&str; 2] = ["docker", "podman"];
 pub type ArchiveReader = Box<dyn Read + Send>;
 
 /// Opens `source`, which is `-` for standard input, a file, or else the name of a local image.
-pub fn open(source: &Path) -> Result<ArchiveReader, Error> {
+pub fn open_archive(source: &Path) -> Result<ArchiveReader, Error> {
     let name = source.display();
     if source.as_os_str() == "-" {
         if io::stdin().is_terminal() {
@@ -109,10 +109,10 @@ impl ImageBuilder {
             let path = if is_url { file.into() } else { Path::new(&build.context).join(file) };
             args.extend(["--file".to_owned(), path.display().to_string()]);
         }
-        if build.inline.is_some() {
+        if build.inline_dockerfile.is_some() {
             args.extend(["--file".to_owned(), "-".to_owned()]);
         }
-        let contexts = build.contexts.iter();
+        let contexts = build.additional_contexts.iter();
         args.extend(contexts.flat_map(|context| ["--build-context".to_owned(), context.clone()]));
         if let Some(target) = &build.target {
             args.extend(["--target".to_owned(), target.clone()]);
@@ -125,7 +125,8 @@ impl ImageBuilder {
         let status = command.spawn().and_then(|mut child| {
             if let Some(mut input) = child.stdin.take() {
                 // If the builder exits early, it reports the reason itself.
-                let _ = input.write_all(build.inline.as_deref().unwrap_or_default().as_bytes());
+                let _ = input
+                    .write_all(build.inline_dockerfile.as_deref().unwrap_or_default().as_bytes());
             }
             child.wait()
         });
@@ -244,7 +245,9 @@ mod tests {
     #[test]
     fn missing_path_is_not_treated_as_an_image() {
         for source in ["/nowhere/app.tar", "./app.tar", "../app.tar"] {
-            let Err(error) = open(Path::new(source)) else { panic!("{source} is not there") };
+            let Err(error) = open_archive(Path::new(source)) else {
+                panic!("{source} is not there")
+            };
             assert_eq!(error.message, format!("opening {source}"));
         }
     }
@@ -284,8 +287,8 @@ mod tests {
         assert_eq!(log.lines().last(), Some("tag shop_app shop_app:0123456789ab"));
         let inline = BuildConfig {
             context: "/src".into(),
-            inline: Some("FROM base".into()),
-            contexts: vec!["base=/base".into()],
+            inline_dockerfile: Some("FROM base".into()),
+            additional_contexts: vec!["base=/base".into()],
             ..BuildConfig::default()
         };
         builder.build("inline", &inline).unwrap();

@@ -30,12 +30,12 @@ impl ProgressReporter for CliFrontend<'_> {
         self.invocation.printer.message(line);
     }
 
-    fn error(&mut self, error: &Error) {
+    fn print_error(&mut self, error: &Error) {
         self.invocation.printer.error(error);
     }
 
-    fn result(&mut self, line: &str) -> Result<(), Error> {
-        self.invocation.printer.data(line)
+    fn print_result(&mut self, line: &str) -> Result<(), Error> {
+        self.invocation.printer.print_line(line)
     }
 }
 
@@ -80,11 +80,11 @@ impl MigrationFrontend for CliFrontend<'_> {
         let streams = ExecStreams {
             input: None,
             output: Box::new(output),
-            errors: Box::new(errors),
-            terminal: false,
+            error_output: Box::new(errors),
+            has_terminal: false,
             raw_mode: false,
-            local_signals: true,
-            transferred: Arc::default(),
+            aborts_on_signal: true,
+            transferred_bytes: Arc::default(),
         };
         let (mut stdout, mut stderr) = (String::new(), String::new());
         let (exit, ..) = tokio::join!(

@@ -21,7 +21,7 @@ use crate::text::format_bytes;
 const MAX_WAIT: Duration = Duration::from_secs(600);
 
 /// Runs the helper command and returns its exit code, or returns `None` if the process was not started as a helper.
-pub fn hidden_main() -> Option<i32> {
+pub fn run_if_helper() -> Option<i32> {
     let mut args = std::env::args_os().skip(1);
     args.next().filter(|first| first == HELPER_COMMAND)?;
     let args: Vec<String> = args.map(|arg| arg.to_string_lossy().into_owned()).collect();
@@ -47,7 +47,8 @@ pub fn hidden_main() -> Option<i32> {
     ))
 }
 
-/// Mirrors `from` into `to`. Files in `to` that changed within `age_ms` are backed up, unless `age_ms` is `OVERWRITE`.
+/// Mirrors `from` into `to`. Files in `to` that changed during the last `age_ms` milliseconds are backed up first,
+/// unless that argument is the keyword `OVERWRITE` instead of a number.
 fn copy_back(
     from: &Path,
     to: &Path,
@@ -61,10 +62,10 @@ fn copy_back(
     let excluded = excluded.iter().map(|file| to.join(file)).collect();
     let written = mirror(from, to, ChangeProtection::new(since_ms, excluded))?;
     let (size, files, removed) = (format_bytes(written.bytes), written.files, written.removed);
-    printer.data(&format!("{size} written in {files} files, {removed} removed"))?;
+    printer.print_line(&format!("{size} written in {files} files, {removed} removed"))?;
     for dir in written.backup_dirs.iter().take(MAX_PRINTED_PATHS) {
         let relative = dir.strip_prefix(to).unwrap_or(dir);
-        printer.data(&one_line(&relative.display().to_string()))?;
+        printer.print_line(&one_line(&relative.display().to_string()))?;
     }
     Ok(())
 }
@@ -72,7 +73,7 @@ fn copy_back(
 fn print_changed(dir: &Path, age_ms: &str, printer: &mut Printer) -> Result<(), Error> {
     let age_ms = age_ms.parse::<u64>().map_err(|error| Error::caused(&error))?;
     for path in changed_within(dir, age_ms, MAX_PRINTED_PATHS)? {
-        printer.data(&one_line(&path.display().to_string()))?;
+        printer.print_line(&one_line(&path.display().to_string()))?;
     }
     Ok(())
 }

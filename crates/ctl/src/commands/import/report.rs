@@ -20,12 +20,12 @@ use crate::output::OutputFormat;
 
 pub async fn run(args: &ImportDockerArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let reader = DockerReader::open(args.host()?, invocation.global.timeout).await?;
-    let docker = read_snapshot(&reader).await?;
+    let docker = read_docker_state(&reader).await?;
     let all = cluster_import::group_applications(&docker, &args.dir);
     let view = ReportView::new(&review_selected(&docker, &all, args)?, &all, &docker, args);
     match args.output {
         OutputFormat::Json => invocation.printer.json(&view),
-        OutputFormat::Table => invocation.printer.raw(view.to_text(args).as_bytes()),
+        OutputFormat::Table => invocation.printer.write_stdout(view.to_text(args).as_bytes()),
     }
 }
 
@@ -35,11 +35,11 @@ pub async fn review_applications(
     reader: &DockerReader,
     args: &ImportDockerArgs,
 ) -> Result<Vec<Application>, Error> {
-    let docker = read_snapshot(reader).await?;
+    let docker = read_docker_state(reader).await?;
     review_selected(&docker, &cluster_import::group_applications(&docker, &args.dir), args)
 }
 
-async fn read_snapshot(reader: &DockerReader) -> Result<DockerSnapshot, Error> {
+async fn read_docker_state(reader: &DockerReader) -> Result<DockerSnapshot, Error> {
     let docker = DockerSnapshot::read(reader).await?;
     match docker.swarm_status() {
         SwarmStatus::Locked => {
@@ -60,14 +60,14 @@ fn review_selected(
 ) -> Result<Vec<Application>, Error> {
     let is_selected = |app: &&Application| match &args.application {
         Some(name) => app.name == *name,
-        None => !app.is_stopped() || files::has_moved(app),
+        None => !app.is_stopped() || files::has_migration_started(app),
     };
     let selected: Vec<&Application> = all.iter().filter(is_selected).collect();
     let is_worker = matches!(docker.swarm_status(), SwarmStatus::Worker(_));
     if selected.is_empty() && (is_worker || args.application.is_some()) {
         return Err(not_found_error(docker, all, args));
     }
-    selected.into_iter().map(|app| review(app.clone(), docker, all)).collect()
+    selected.into_iter().map(|app| review_application(app.clone(), docker, all)).collect()
 }
 
 fn not_found_error(docker: &DockerSnapshot, all: &[Application], args: &ImportDockerArgs) -> Error {
@@ -85,20 +85,23 @@ fn not_found_error(docker: &DockerSnapshot, all: &[Application], args: &ImportDo
             error.hint(format!("it is a part of `{}`, which moves as a whole", owner.name))
         }
         None if all.is_empty() => error.hint("it has no services and no containers"),
-        None => error
-            .hint(format!("it has {}", cluster_input::quote::shortened(&names.join(", "), 200))),
+        None => error.hint(format!(
+            "it has {}",
+            cluster_input::quote::truncate_with_ellipsis(&names.join(", "), 200)
+        )),
     }
 }
 
-fn review(
+fn review_application(
     mut application: Application,
     docker: &DockerSnapshot,
     all: &[Application],
 ) -> Result<Application, Error> {
-    // An import has removed the replicas and ports from the application's specs, so a Compose file that is generated
-    // from them would lack these too.
+    // A move (`--go`) with another `--dir` has removed the replicas and ports from the application's specs on Docker. A
+    // Compose file that is generated from these specs would be incomplete, so an error is recorded instead.
     let move_dir = application.members.iter().find_map(|member| specs::migration_dir(&member.json));
-    let other_move_dir = move_dir.filter(|_| !files::has_moved(&application)).map(str::to_owned);
+    let other_move_dir =
+        move_dir.filter(|_| !files::has_migration_started(&application)).map(str::to_owned);
     if let Some(dir) = other_move_dir {
         application.files = vec![std::path::Path::new(&dir).join("move.json")];
         let message = "a move has stopped it on Docker; give the --dir of that move";
@@ -111,16 +114,17 @@ fn review(
             .cause(error.to_string())
             .hint("name another folder with --dir")
     })?;
-    // Docker now has only the stopped remains that `--go` left, so there is nothing to review.
-    if files::has_moved(&application) {
+    // The application has already moved into the cluster and is stopped on Docker, so there is nothing to review.
+    if files::has_migration_started(&application) {
         return Ok(application);
     }
     match load_project(&mut application) {
         Ok(mut project) => {
             let root = project.loaded.root.clone();
             // `--go` imports the directories that services write to as volumes, regardless of their size.
-            project.volumes = project.with_context(|context| writable_dir_volumes(&root, context));
-            let unset = std::mem::take(&mut project.loaded.unset);
+            project.cluster_volumes =
+                project.with_context(|context| writable_dir_volumes(&root, context));
+            let unset = std::mem::take(&mut project.loaded.unset_variables);
             let review = ComposeReview {
                 docker,
                 all_applications: all,
@@ -128,7 +132,9 @@ fn review(
                 origin: &origin,
                 unset_variables: &unset,
             };
-            review.collect_findings(&mut application, &root, |root| read_checked(&project, root));
+            review.collect_findings(&mut application, &root, |root| {
+                read_and_validate_stack(&project, root)
+            });
         }
         Err(error) => ComposeReview::record_error(&mut application, &flatten_error(error)),
     }
@@ -136,7 +142,10 @@ fn review(
 }
 
 /// Reads a Compose document in the project's context, and runs the checks that need no cluster.
-fn read_checked(project: &ComposeProject, root: &YamlNode) -> Result<Stack, ComposeError> {
+fn read_and_validate_stack(
+    project: &ComposeProject,
+    root: &YamlNode,
+) -> Result<Stack, ComposeError> {
     let stack = project.with_context(|context| stack::read(root, context))?;
     validate_stack(&stack).map_err(|rejection| {
         ComposeError::new(rejection.location, flatten_error(rejection.error))

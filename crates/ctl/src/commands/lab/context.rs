@@ -3,7 +3,7 @@
 use cluster_client::Error;
 use cluster_client::contexts::{self, ADMIN_FILE, Store};
 use cluster_identity::{Context, LeafCertificate};
-use cluster_lab::{Lab, default_base};
+use cluster_lab::{Lab, default_labs_dir};
 
 /// Stores the lab's context under the lab's name and makes it current. An existing context of that name is overwritten,
 /// because an earlier lab of the same name was a different cluster.
@@ -18,7 +18,7 @@ pub fn import(lab: &Lab) -> Result<(), Error> {
 /// Returns the manager addresses that are reachable from this host, if the cluster is a local lab. The managers' own
 /// files contain lab-internal addresses, which outside the lab may belong to other hosts.
 pub fn local_manager_addresses(cluster_id: &str) -> Option<Vec<String>> {
-    let labs = Lab::all_in(&default_base()).unwrap_or_default();
+    let labs = Lab::all_in(&default_labs_dir()).unwrap_or_default();
     let lab_contexts = labs.iter().filter_map(|lab| contexts::load(&lab.context_file()).ok());
     lab_contexts
         .into_iter()
@@ -26,10 +26,10 @@ pub fn local_manager_addresses(cluster_id: &str) -> Option<Vec<String>> {
         .map(|context| context.managers)
 }
 
-/// Renews contexts that are copies of an outdated `admin.json`, after a revocation or a CA rotation, from the valid
-/// file in the managers' data directories. A context that cannot be written is left unchanged; its next use reports the
-/// error.
-pub fn renew(lab: &Lab) {
+/// Copies the credentials of the newest `admin.json` in the managers' data directories into the contexts that hold
+/// older ones, as they do after a revocation or a CA rotation. A context that cannot be written is left unchanged, and
+/// fails when it is next used.
+pub fn renew_credentials(lab: &Lab) {
     let nodes = lab.status().unwrap_or_default();
     let paths = nodes.iter().map(|node| lab.data_path(&node.name).join(ADMIN_FILE));
     let newest = paths.filter_map(|path| contexts::load(&path).ok()).max_by_key(admin_not_before);
@@ -69,9 +69,10 @@ fn admin_not_before(context: &Context) -> Option<u64> {
     leaf.user.is_none().then_some(leaf.not_before)
 }
 
-/// Updates the manager addresses in the lab's contexts, because a port may have been taken while the lab was stopped.
-pub fn refresh(lab: &Lab) -> Result<(), Error> {
-    renew(lab);
+/// Renews the credentials of the lab's contexts, and updates their manager addresses. An address changes if another
+/// process took its port while the lab was stopped.
+pub fn refresh_contexts(lab: &Lab) -> Result<(), Error> {
+    renew_credentials(lab);
     let lab_context = contexts::load(&lab.context_file())?;
     for_each_context(&lab_context.cluster_id, |store, context| {
         if context.managers == lab_context.managers {

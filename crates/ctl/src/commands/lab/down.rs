@@ -1,7 +1,7 @@
 //! `lab down`
 
 use cluster_client::{Error, contexts};
-use cluster_lab::{Lab, default_base};
+use cluster_lab::{Lab, default_labs_dir};
 
 use super::{LabSelector, context, to_cli_error};
 use crate::invocation::Invocation;
@@ -14,9 +14,9 @@ pub struct LabDownArgs {
 
 pub fn run(args: &LabDownArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let name = args.lab.name(invocation)?;
-    let base = default_base();
+    let base = default_labs_dir();
     let lab = Lab::open(&name);
-    let cluster = lab.as_ref().ok().and_then(|lab| contexts::load(&lab.context_file()).ok());
+    let lab_context = lab.as_ref().ok().and_then(|lab| contexts::load(&lab.context_file()).ok());
     match lab {
         Ok(lab) => lab.down().map_err(|error| to_cli_error(&error))?,
         // Also remove the leftovers of a killed `up` or `down`. A lab that left nothing behind is an error.
@@ -29,8 +29,8 @@ pub fn run(args: &LabDownArgs, invocation: &mut Invocation) -> Result<(), Error>
             Lab::remove_in(&base, &name).map_err(|error| to_cli_error(&error))?;
         }
     }
-    if let Some(cluster) = cluster {
-        context::remove_all(&cluster.cluster_id)?;
+    if let Some(lab_context) = lab_context {
+        context::remove_all(&lab_context.cluster_id)?;
     }
     invocation.printer.message(&format!("lab {name} is gone"));
     Ok(())

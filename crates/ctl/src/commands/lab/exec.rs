@@ -27,7 +27,7 @@ pub struct LabExecArgs {
 
 /// Replaces this process with the command, which inherits its streams and signals and determines the exit code.
 pub fn run(args: &LabExecArgs, invocation: &mut Invocation) -> Result<i32, Error> {
-    let lab = args.lab.open_or_only_lab(invocation)?;
+    let lab = args.lab.open_with_fallback(invocation)?;
     let mut command =
         lab.command(&args.place, &args.command).map_err(|error| to_cli_error(&error))?;
     let error = command.exec();

@@ -50,14 +50,14 @@ pub fn run(
     let lab = args.lab.open(invocation)?;
     for node in &args.nodes {
         action(&lab, node).map_err(|error| to_cli_error(&error))?;
-        invocation.printer.data(node)?;
+        invocation.printer.print_line(node)?;
     }
     Ok(())
 }
 
 pub fn cut(args: &LabCutArgs, invocation: &mut Invocation) -> Result<(), Error> {
     run(&args.args, invocation, |lab, node| match args.direction {
-        None => lab.cut(node),
-        Some(direction) => lab.cut_one_way(node, direction.into()),
+        None => lab.partition(node),
+        Some(direction) => lab.partition_one_way(node, direction.into()),
     })
 }

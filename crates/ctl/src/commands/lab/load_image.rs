@@ -23,11 +23,11 @@ pub struct LabLoadImageArgs {
 }
 
 pub fn run(args: &LabLoadImageArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let lab = args.lab.open_or_only_lab(invocation)?;
-    let archive = source::open(&args.archive)?;
+    let lab = args.lab.open_with_fallback(invocation)?;
+    let archive = source::open_archive(&args.archive)?;
     let names = load(&lab, archive, invocation.global.timeout)?;
     invocation.printer.message(&format!("every worker has {}", names.join(", ")));
-    names.iter().try_for_each(|name| invocation.printer.data(name))
+    names.iter().try_for_each(|name| invocation.printer.print_line(name))
 }
 
 /// Loads the images of an archive on all ready workers, and returns their names.

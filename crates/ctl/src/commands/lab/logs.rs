@@ -26,9 +26,9 @@ pub struct LabLogsArgs {
 }
 
 pub fn run(args: &LabLogsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let lab = args.lab.open_or_only_lab(invocation)?;
+    let lab = args.lab.open_with_fallback(invocation)?;
     // This call only validates the node name: it fails for an unknown node.
-    lab.agent_exit(&args.node).map_err(|error| to_cli_error(&error))?;
+    lab.agent_exit_status(&args.node).map_err(|error| to_cli_error(&error))?;
     let path = lab.log_path(&args.node);
     let mut file = File::open(&path).map_err(|error| io_error("opening", &path, &error))?;
     let mut chunk = vec![0; CHUNK_BYTES];
@@ -36,7 +36,7 @@ pub fn run(args: &LabLogsArgs, invocation: &mut Invocation) -> Result<(), Error>
         match file.read(&mut chunk).map_err(|error| io_error("reading", &path, &error))? {
             0 if args.follow => std::thread::sleep(POLL_INTERVAL),
             0 => return Ok(()),
-            count => invocation.printer.raw(&chunk[..count])?,
+            count => invocation.printer.write_stdout(&chunk[..count])?,
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A *lab* is a test cluster on this host.
 
 use cluster_client::Error;
-use cluster_lab::{Lab, NodeRole, NodeState, NodeStatus, default_base};
+use cluster_lab::{Lab, NodeRole, NodeState, NodeStatus, default_labs_dir};
 use serde::Serialize;
 
 use super::{selector, to_cli_error};
@@ -34,12 +34,14 @@ struct LabRow {
 }
 
 pub fn run(args: &LabLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let selected =
-        selector::select_by_context(&selector::local_labs()?, invocation.global.selection().find());
+    let selected = selector::select_by_context(
+        &selector::local_labs()?,
+        invocation.global.context_selection().find(),
+    );
     let current = selected.ok().map(|selected| selected.name);
-    let labs = Lab::all_in(&default_base()).map_err(|error| to_cli_error(&error))?;
+    let labs = Lab::all_in(&default_labs_dir()).map_err(|error| to_cli_error(&error))?;
     if args.quiet {
-        return labs.iter().try_for_each(|lab| invocation.printer.data(lab.name()));
+        return labs.iter().try_for_each(|lab| invocation.printer.print_line(lab.name()));
     }
     let rows: Vec<LabRow> =
         labs.iter().map(|lab| to_row(lab, current.as_deref() == Some(lab.name()))).collect();
@@ -62,7 +64,7 @@ pub fn run(args: &LabLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
 }
 
 fn to_row(lab: &Lab, current: bool) -> LabRow {
-    let status = lab.is_complete().and_then(|complete| Ok((complete, lab.status()?)));
+    let status = lab.is_fully_created().and_then(|complete| Ok((complete, lab.status()?)));
     // A lab that cannot be read, such as one created by a newer release, must not fail the whole list.
     let (state, nodes) = match status {
         Ok((complete, nodes)) => (lab_state(complete, &nodes), nodes),
@@ -74,20 +76,20 @@ fn to_row(lab: &Lab, current: bool) -> LabRow {
         current,
         managers: count(NodeRole::Manager),
         workers: count(NodeRole::Worker),
-        nodes_on: nodes.iter().filter(|node| is_on(node)).count(),
+        nodes_on: nodes.iter().filter(|node| is_powered_on(node)).count(),
         state,
     }
 }
 
-fn is_on(node: &NodeStatus) -> bool {
+fn is_powered_on(node: &NodeStatus) -> bool {
     node.state != NodeState::Stopped
 }
 
-fn lab_state(complete: bool, nodes: &[NodeStatus]) -> &'static str {
-    if !complete {
+fn lab_state(is_fully_created: bool, nodes: &[NodeStatus]) -> &'static str {
+    if !is_fully_created {
         return "incomplete";
     }
-    match nodes.iter().filter(|node| is_on(node)).count() {
+    match nodes.iter().filter(|node| is_powered_on(node)).count() {
         0 => "stopped",
         count if count == nodes.len() => "running",
         _ => "partly-stopped",

@@ -7,7 +7,7 @@
 
 use cluster_client::{Error, contexts};
 use cluster_identity::Context;
-use cluster_lab::{Lab, default_base};
+use cluster_lab::{Lab, default_labs_dir};
 
 use super::{context, to_cli_error};
 use crate::invocation::Invocation;
@@ -26,7 +26,8 @@ impl LabSelector {
             return Ok(name.clone());
         }
         let labs = local_labs()?;
-        select_by_context(&labs, invocation.global.selection().find())?.name_or_error(&labs)
+        select_by_context(&labs, invocation.global.context_selection().find())?
+            .name_unless_fallback(&labs)
     }
 
     pub fn open(&self, invocation: &Invocation) -> Result<Lab, Error> {
@@ -34,12 +35,14 @@ impl LabSelector {
     }
 
     /// Opens the selected lab, or the only lab if there is no context. Only non-destructive commands may use this.
-    pub fn open_or_only_lab(&self, invocation: &mut Invocation) -> Result<Lab, Error> {
+    pub fn open_with_fallback(&self, invocation: &mut Invocation) -> Result<Lab, Error> {
         let name = match &self.name {
             Some(name) => name.clone(),
             None => {
-                let selected =
-                    select_by_context(&local_labs()?, invocation.global.selection().find())?;
+                let selected = select_by_context(
+                    &local_labs()?,
+                    invocation.global.context_selection().find(),
+                )?;
                 if selected.is_fallback {
                     let note = format!("{} is the only lab", selected.name);
                     invocation
@@ -55,7 +58,7 @@ impl LabSelector {
 
 fn open_lab(name: &str) -> Result<Lab, Error> {
     let lab = Lab::open(name).map_err(|error| to_cli_error(&error))?;
-    context::renew(&lab);
+    context::renew_credentials(&lab);
     Ok(lab)
 }
 
@@ -69,7 +72,7 @@ pub struct SelectedLab {
 
 impl SelectedLab {
     /// Returns the name, or an error if the lab is only the fallback.
-    fn name_or_error(self, labs: &[LocalLab]) -> Result<String, Error> {
+    fn name_unless_fallback(self, labs: &[LocalLab]) -> Result<String, Error> {
         if self.is_fallback { Err(ambiguous_lab_error(labs)) } else { Ok(self.name) }
     }
 }
@@ -81,7 +84,7 @@ pub struct LocalLab {
 }
 
 pub fn local_labs() -> Result<Vec<LocalLab>, Error> {
-    let labs = Lab::all_in(&default_base()).map_err(|error| to_cli_error(&error))?;
+    let labs = Lab::all_in(&default_labs_dir()).map_err(|error| to_cli_error(&error))?;
     let cluster_id = |lab: &Lab| Some(contexts::load(&lab.context_file()).ok()?.cluster_id);
     let to_local_lab =
         |lab: &Lab| LocalLab { name: lab.name().to_owned(), cluster_id: cluster_id(lab) };
@@ -156,7 +159,7 @@ mod tests {
         let selected = select_by_context(&one, Ok(None)).unwrap();
         assert_eq!(selected, SelectedLab { name: "t3".into(), is_fallback: true });
         let error = selected
-            .name_or_error(&one)
+            .name_unless_fallback(&one)
             .expect_err("destructive commands must not use the fallback");
         assert_eq!(error.hint.as_deref(), Some("there is the lab t3: --name t3"));
         let two = labs(&[("lab", Some("c1")), ("t3", None)]);

@@ -74,10 +74,10 @@ pub fn run(args: &LabShapeArgs, invocation: &mut Invocation) -> Result<(), Error
         None => vec![LinkDirection::In, LinkDirection::Out],
     };
     for direction in directions {
-        lab.shape_one_way(&args.node, direction, args.peer.as_deref(), link)
+        lab.shape_traffic_one_way(&args.node, direction, args.peer.as_deref(), link)
             .map_err(|error| to_cli_error(&error))?;
     }
-    invocation.printer.data(&args.node)
+    invocation.printer.print_line(&args.node)
 }
 
 #[cfg(test)]

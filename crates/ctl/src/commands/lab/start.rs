@@ -35,11 +35,11 @@ pub fn run(args: &LabStartArgs, invocation: &mut Invocation) -> Result<(), Error
     let lab = if args.new_disk {
         args.lab.open(invocation)?
     } else {
-        args.lab.open_or_only_lab(invocation)?
+        args.lab.open_with_fallback(invocation)?
     };
     if args.nodes.is_empty() {
         let started = start_all(&lab, invocation)?;
-        return started.iter().try_for_each(|node| invocation.printer.data(node));
+        return started.iter().try_for_each(|node| invocation.printer.print_line(node));
     }
     for node in &args.nodes {
         let started = if args.new_disk {
@@ -49,12 +49,12 @@ pub fn run(args: &LabStartArgs, invocation: &mut Invocation) -> Result<(), Error
         };
         started.map_err(|error| to_cli_error(&error))?;
     }
-    context::refresh(&lab)?;
+    context::refresh_contexts(&lab)?;
     let StartupReport { exited, .. } = lab
         .wait_for_startup(&args.nodes, NODE_START_TIMEOUT)
         .map_err(|error| to_cli_error(&error))?;
     match exited.as_slice() {
-        [] => args.nodes.iter().try_for_each(|node| invocation.printer.data(node)),
+        [] => args.nodes.iter().try_for_each(|node| invocation.printer.print_line(node)),
         [first, others @ ..] => {
             others
                 .iter()
@@ -80,7 +80,7 @@ fn agent_exit_error(lab: &Lab, lab_error: &cluster_lab::LabError) -> Error {
 pub fn start_all(lab: &Lab, invocation: &mut Invocation) -> Result<Vec<String>, Error> {
     let started_at = Instant::now();
     let started = lab.start_all().map_err(|error| to_cli_error(&error))?;
-    context::refresh(lab)?;
+    context::refresh_contexts(lab)?;
     let report =
         lab.wait_for_startup(&started, LAB_START_TIMEOUT).map_err(|error| to_cli_error(&error))?;
     let printer = &mut invocation.printer;

@@ -37,7 +37,7 @@ struct NodeRow {
 }
 
 pub fn run(args: &LabStatusArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    print(&args.lab.open_or_only_lab(invocation)?, args.output, invocation)
+    print(&args.lab.open_with_fallback(invocation)?, args.output, invocation)
 }
 
 pub fn print(lab: &Lab, format: OutputFormat, invocation: &mut Invocation) -> Result<(), Error> {

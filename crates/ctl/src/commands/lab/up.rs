@@ -197,7 +197,7 @@ fn load_demo_images(lab: &Lab, invocation: &mut Invocation) {
 fn open_if_stopped(name: &str) -> Result<Option<Lab>, Error> {
     // If the lab cannot be opened, creating the new one reports why.
     let Ok(lab) = Lab::open(name) else { return Ok(None) };
-    if !lab.is_complete().map_err(|error| to_cli_error(&error))? {
+    if !lab.is_fully_created().map_err(|error| to_cli_error(&error))? {
         return Ok(None);
     }
     let nodes = lab.status().map_err(|error| to_cli_error(&error))?;
@@ -224,7 +224,7 @@ fn restart_lab(args: &LabUpArgs, lab: Lab, invocation: &mut Invocation) -> Resul
     }
     start::start_all(&lab, invocation)?;
     context::import(&lab)?;
-    let exposed = lab.exposed().map_err(|error| to_cli_error(&error))?;
+    let exposed = lab.exposed_ports().map_err(|error| to_cli_error(&error))?;
     for (listen, published) in args.expose.iter().filter(|requested| !exposed.contains(requested)) {
         lab.expose(*listen, *published).map_err(|error| to_cli_error(&error))?;
     }
@@ -237,19 +237,19 @@ fn lab_options(args: &LabUpArgs) -> Result<LabOptions, Error> {
         .map_err(|error| Error::refused("finding this program's file").cause(error.to_string()))?;
     let exe_dir = exe.parent().map(PathBuf::from).unwrap_or_default();
     let mut options = LabOptions::new(&args.name, args.bin_dir.clone().unwrap_or(exe_dir));
-    options.helper = exe;
+    options.helper_binary = exe;
     options.managers = args.managers.unwrap_or(options.managers);
     options.workers = args.workers.unwrap_or(options.workers);
     options.expose.clone_from(&args.expose);
     options.network = NetworkLayout {
         family: args.ip_family.into(),
-        secondary: args.secondary_ip,
-        public: args.public_network,
+        uses_secondary_address: args.secondary_ip,
+        has_public_network: args.public_network,
     };
     options.clock_offsets.clone_from(&args.clock_offset);
     options.heartbeat_period = args.heartbeat_period;
     options.lease = args.lease;
-    options.disk = args.disk;
+    options.disk_bytes = args.disk;
     options.manager_args.clone_from(&args.manager_arg);
     options.worker_args.clone_from(&args.worker_arg);
     if let Some(subnet) = args.subnet {

@@ -8,7 +8,7 @@ use cluster_model::log_target::CA_BYTES_MAX;
 use cluster_pb::control::v1::{CreateLogTargetRequest, LogFilter};
 use cluster_wire::Code;
 
-use crate::commands::service::registry::warn;
+use crate::commands::service::registry::print_warnings;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
@@ -56,8 +56,8 @@ pub async fn run(args: &LogTargetCreateArgs, invocation: &mut Invocation) -> Res
         ca: args.ca.as_deref().map(read_ca).transpose()?.unwrap_or_default(),
     };
     let created = invocation.client()?.create_log_target(request).await.map_err(with_hint)?;
-    warn(invocation, &created.warnings);
-    invocation.printer.data(&args.name)
+    print_warnings(invocation, &created.warnings);
+    invocation.printer.print_line(&args.name)
 }
 
 fn read_ca(path: &Path) -> Result<String, Error> {

@@ -15,7 +15,7 @@ const MAX_LISTED: usize = 5;
 #[derive(Debug, clap::Args)]
 pub struct LogTargetLsArgs {
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 #[derive(Serialize)]
@@ -29,7 +29,7 @@ struct LogTargetView {
     header_secret: Option<String>,
     has_ca: bool,
     created_at_ms: u64,
-    /// Number of nodes that have reported, and that the counters cover.
+    /// Number of nodes that have reported their status. The counters below are sums over these nodes.
     nodes: u32,
     sent_lines: u64,
     lost_lines: u64,
@@ -72,14 +72,14 @@ impl From<LogTarget> for LogTargetView {
 }
 
 pub async fn run(args: &LogTargetLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let request = ListLogTargetsRequest { stale: args.show.stale };
+    let request = ListLogTargetsRequest { stale: args.output_args.stale };
     let response = invocation.client()?.list_log_targets(request).await?;
     let targets: Vec<_> = response.targets.into_iter().map(LogTargetView::from).collect();
     let printer = &mut invocation.printer;
-    if args.show.quiet {
-        return targets.iter().try_for_each(|target| printer.data(&target.name));
+    if args.output_args.quiet {
+        return targets.iter().try_for_each(|target| printer.print_line(&target.name));
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         printer.json(&targets)?;
     } else {
         let mut table = Table::new(["NAME", "ADDRESS", "SERVICES", "STATE", "SENT", "LOST"]);

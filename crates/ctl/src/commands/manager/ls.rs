@@ -7,23 +7,23 @@ use cluster_pb::control::v1::ListManagersRequest;
 
 use crate::invocation::Invocation;
 use crate::output::{OutputArgs, OutputFormat, Table};
-use crate::text::ago;
+use crate::text::format_time_ago;
 
 #[derive(Debug, clap::Args)]
 pub struct ManagerLsArgs {
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 pub async fn run(args: &ManagerLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let request = ListManagersRequest { stale: args.show.stale };
+    let request = ListManagersRequest { stale: args.output_args.stale };
     let response = invocation.client()?.list_managers(request).await?;
     let rows: Vec<ManagerView> = response.managers.into_iter().map(ManagerView::from).collect();
     let printer = &mut invocation.printer;
-    if args.show.quiet {
-        return rows.iter().try_for_each(|row| printer.data(&row.id));
+    if args.output_args.quiet {
+        return rows.iter().try_for_each(|row| printer.print_line(&row.id));
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return printer.json(&rows);
     }
     let mut table =
@@ -33,14 +33,14 @@ pub async fn run(args: &ManagerLsArgs, invocation: &mut Invocation) -> Result<()
         let snapshot = match (row.snapshot_failure.is_empty(), row.snapshot_at_ms) {
             (false, _) => "failed".to_owned(),
             (true, 0) => String::new(),
-            (true, ms) => ago(ms, invocation.clock.now_ms()),
+            (true, ms) => format_time_ago(ms, invocation.clock.now_ms()),
         };
-        let answering = if row.answering { " (answering)" } else { "" };
+        let responder_mark = if row.answering { " (answering)" } else { "" };
         table.row([
             row.name.clone(),
             row.id.clone(),
             row.address.clone(),
-            format!("{}{answering}", row.role),
+            format!("{}{responder_mark}", row.role),
             format_reachability(&row),
             row.lag.map(|lag| lag.to_string()).unwrap_or_default(),
             row.version.clone(),
@@ -64,6 +64,6 @@ pub fn format_reachability(manager: &ManagerView) -> String {
         (true, _) => "yes".to_owned(),
         (false, 0) => "no".to_owned(),
         // Round down to whole seconds; more precision is not useful.
-        (false, ms) => format!("not for {}", duration::exact(ms / 1000 * 1000)),
+        (false, ms) => format!("not for {}", duration::format_exact(ms / 1000 * 1000)),
     }
 }

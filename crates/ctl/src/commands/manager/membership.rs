@@ -53,7 +53,7 @@ async fn change_managers(
             Some(Code::NotFound) => error.hint(NOT_A_MANAGER_HINT),
             _ => error,
         })?;
-        invocation.printer.data(&response.id)?;
+        invocation.printer.print_line(&response.id)?;
         invocation.printer.message(&response.done);
         Ok(())
     })

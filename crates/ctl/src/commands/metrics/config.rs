@@ -38,9 +38,9 @@ pub async fn run(args: &MetricsConfigArgs, invocation: &mut Invocation) -> Resul
     let local_hash = dir.read_token()?.map(|token| digest(token.as_bytes()));
     let previous =
         scraping.previous.iter().find(|token| Some(&token.sha256) == local_hash.as_ref());
-    let is_known = previous.is_some()
+    let is_registered = previous.is_some()
         || local_hash.as_ref() == scraping.token.as_ref().map(|current| &current.sha256);
-    if local_hash.is_some() && !is_known {
+    if local_hash.is_some() && !is_registered {
         dir.check_replaceable(TOKEN_FILE)?;
     }
     let printer = &mut invocation.printer;
@@ -62,7 +62,7 @@ pub async fn run(args: &MetricsConfigArgs, invocation: &mut Invocation) -> Resul
         printer.message(&format!(
             "warning: the token in this folder was replaced and ends {expires}: copy the new one there"
         ));
-    } else if !is_known {
+    } else if !is_registered {
         let path = args.out.join(TOKEN_FILE);
         let message = format!(
             "{} does not hold the cluster's token, of which the cluster keeps only a hash",
@@ -73,13 +73,14 @@ pub async fn run(args: &MetricsConfigArgs, invocation: &mut Invocation) -> Resul
              then ends after a day",
         ));
     }
-    // The configuration marks the directory as belonging to this cluster, so it is written before the CA.
+    // The configuration's header marks the directory as this cluster's. It is written first, because a later run
+    // refuses to replace a CA file in an unmarked directory.
     dir.stage(CONFIG_FILE, &render_config(&scraping))?.commit()?;
     dir.stage(CA_FILE, &scraping.ca_certificate)?.commit()?;
     if let Some(warning) = older_workers_warning(&scraping.older_workers) {
         printer.message(&warning);
     }
-    printer.data(&args.out.join(CONFIG_FILE).display().to_string())
+    printer.print_line(&args.out.join(CONFIG_FILE).display().to_string())
 }
 
 /// Returns the first line of the configuration, by which a later run recognizes its own file.

@@ -19,7 +19,7 @@ const MAX_FILE_BYTES: u64 = 1024 * 1024;
 pub struct ConfigDir {
     path: PathBuf,
     /// Whether an earlier run wrote to this directory for the same cluster.
-    is_managed: bool,
+    belongs_to_cluster: bool,
 }
 
 impl ConfigDir {
@@ -27,7 +27,7 @@ impl ConfigDir {
     pub fn open(path: &Path, header: &str) -> Result<Self, Error> {
         let is_managed =
             read_if_exists(&path.join(CONFIG_FILE))?.is_some_and(|text| text.starts_with(header));
-        let dir = Self { path: path.to_owned(), is_managed };
+        let dir = Self { path: path.to_owned(), belongs_to_cluster: is_managed };
         dir.check_replaceable(CONFIG_FILE)?;
         dir.check_replaceable(CA_FILE)?;
         Ok(dir)
@@ -41,13 +41,14 @@ impl ConfigDir {
 
     pub fn check_replaceable(&self, name: &str) -> Result<(), Error> {
         let path = self.path.join(name);
-        if self.is_managed || !path.exists() {
+        if self.belongs_to_cluster || !path.exists() {
             return Ok(());
         }
         let message = format!("{} exists, and was not written for this cluster", path.display());
         Err(Error::refused(message).hint("choose another folder, or remove the file"))
     }
 
+    /// Writes `text` to a temporary file, which replaces the file `name` when it is committed.
     pub fn stage(&self, name: &str, text: &str) -> Result<StagedFile, Error> {
         let path = self.path.join(name);
         // Resolve symlinks, so that a link's target is replaced and the link is kept.

@@ -38,7 +38,7 @@ pub async fn run(args: &MetricsTokenArgs, invocation: &mut Invocation) -> Result
         let before = client.get_scraping(GetScrapingRequest {}).await?;
         let token = generate()?;
         register(&mut client, &token, &before, args.grace.unwrap_or(DEFAULT_GRACE_PERIOD)).await?;
-        invocation.printer.data(&token)?;
+        invocation.printer.print_line(&token)?;
     } else if let Some(grace) = args.grace {
         update(&mut client, Change::GraceMs(millis(grace))).await?;
     } else if args.revoke {
@@ -47,7 +47,7 @@ pub async fn run(args: &MetricsTokenArgs, invocation: &mut Invocation) -> Result
     let scraping = client.get_scraping(GetScrapingRequest {}).await?;
     let mut lines = vec![match &scraping.token {
         Some(token) => {
-            let ago = text::ago(token.created_at_ms, scraping.now_ms);
+            let ago = text::format_time_ago(token.created_at_ms, scraping.now_ms);
             format!("the token was created {ago}; the cluster keeps only its hash")
         }
         None => {
@@ -62,7 +62,7 @@ pub async fn run(args: &MetricsTokenArgs, invocation: &mut Invocation) -> Result
         lines.iter().for_each(|line| invocation.printer.message(line));
         return Ok(());
     }
-    invocation.printer.data(&lines.join("\n"))
+    invocation.printer.print_line(&lines.join("\n"))
 }
 
 pub fn generate() -> Result<String, Error> {

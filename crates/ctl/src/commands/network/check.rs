@@ -27,22 +27,22 @@ pub struct NetworkCheckArgs {
 
 pub async fn run(args: &NetworkCheckArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let target = parse_target(&args.to)?;
-    let report = request_check(&args.from, target.clone(), invocation).await?;
+    let probe_report = request_check(&args.from, target.clone(), invocation).await?;
     let (from, TryName { name, port }) = (args.from.as_str(), target);
-    if report.addresses.is_empty() {
+    if probe_report.addresses.is_empty() {
         let networks = super::list_networks(invocation, false).await?;
         return Err(unresolved_name_error(from, &name, &networks));
     }
     let mut client = invocation.client()?;
     let mut tasks = client.all_tasks(&name, "", false).await.unwrap_or_default();
-    if !matches_any_task(&report, &tasks) {
+    if !matches_any_task(&probe_report, &tasks) {
         // The name may be an alias of any service, or an external name that matches no task.
         tasks = client.all_tasks("", "", false).await.unwrap_or_default();
     }
     let tasks: Vec<TaskView> = tasks.into_iter().map(TaskView::from).collect();
     let mut table = Table::new(["ADDRESS", "TASK", "NODE", "WAY", "REACTION"]);
-    let backends = report.tasks.iter().filter(|task| !report.addresses.contains(task));
-    for AddressTried { address, reaction, way } in report.addresses.iter().chain(backends) {
+    let backends = probe_report.tasks.iter().filter(|task| !probe_report.addresses.contains(task));
+    for AddressTried { address, reaction, way } in probe_report.addresses.iter().chain(backends) {
         let task = tasks.iter().find(|task| task.address == *address);
         let (task, node) = task.map_or(("-", "-"), |task| (&task.name, &task.node));
         let route = if way.is_empty() { "-" } else { way.as_str() };
@@ -50,7 +50,7 @@ pub async fn run(args: &NetworkCheckArgs, invocation: &mut Invocation) -> Result
         table.row(row.map(str::to_owned));
     }
     invocation.printer.table(&table)?;
-    match diagnose(from, &name, port, &report, &tasks) {
+    match diagnose(from, &name, port, &probe_report, &tasks) {
         Some(error) => Err(error),
         None => Ok(()),
     }
@@ -137,6 +137,7 @@ fn diagnose(
     report: &NameTried,
     tasks: &[TaskView],
 ) -> Option<Error> {
+    // Without a port, a refused connection proves that the route works, so it is not a failure.
     let has_failed = |probe: &&AddressTried| match probe.reaction.as_str() {
         "accepts" => false,
         "refuses" => port != 0,

@@ -4,7 +4,7 @@ use cluster_client::Error;
 use cluster_pb::control::v1::CreateNetworkRequest;
 use cluster_values::label::{Label, label};
 
-use crate::commands::service::registry::warn;
+use crate::commands::service::registry::print_warnings;
 use crate::flags::bool_parser;
 use crate::invocation::Invocation;
 
@@ -66,6 +66,6 @@ pub async fn run(args: &NetworkCreateArgs, invocation: &mut Invocation) -> Resul
         Some(false) => "its packets are not encrypted between nodes",
         None => "whether its packets are encrypted between nodes is decided with the first task",
     });
-    warn(invocation, &created.warnings);
-    invocation.printer.data(&created.id)
+    print_warnings(invocation, &created.warnings);
+    invocation.printer.print_line(&created.id)
 }

@@ -14,11 +14,11 @@ pub struct NetworkInspectArgs {
     networks: Vec<String>,
 
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 pub async fn run(args: &NetworkInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let networks = super::list_networks(invocation, args.show.stale).await?;
+    let networks = super::list_networks(invocation, args.output_args.stale).await?;
     for_each(invocation, &args.networks, async |invocation, name_or_id| {
         let found = networks
             .iter()
@@ -27,7 +27,7 @@ pub async fn run(args: &NetworkInspectArgs, invocation: &mut Invocation) -> Resu
             Error::refused(format!("this cluster has no network `{name_or_id}`"))
                 .hint("`clusterctl network ls` lists them")
         })?;
-        args.show.print_object(&mut invocation.printer, &found.id, found, describe)
+        args.output_args.print_object(&mut invocation.printer, &found.id, found, describe)
     })
     .await
 }

@@ -9,16 +9,16 @@ use crate::output::{OutputArgs, OutputFormat, Table};
 #[derive(Debug, clap::Args)]
 pub struct NetworkLsArgs {
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 pub async fn run(args: &NetworkLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let networks = super::list_networks(invocation, args.show.stale).await?;
+    let networks = super::list_networks(invocation, args.output_args.stale).await?;
     let printer = &mut invocation.printer;
-    if args.show.quiet {
-        return networks.iter().try_for_each(|network| printer.data(&network.id));
+    if args.output_args.quiet {
+        return networks.iter().try_for_each(|network| printer.print_line(&network.id));
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return printer.json(&networks);
     }
     let mut table = Table::new(["ID", "NAME", "ENCRYPTED", "SERVICES", "TASKS", "SUBNETS"]);

@@ -77,9 +77,9 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
     }
     let deadline_ms = request.drain_deadline_ms;
     client.update_node(request).await?;
-    invocation.printer.data(&node.id)?;
+    invocation.printer.print_line(&node.id)?;
     if let Some(deadline_ms) = deadline_ms {
-        let (name, after) = (&node.name, duration::exact(deadline_ms));
+        let (name, after) = (&node.name, duration::format_exact(deadline_ms));
         invocation.printer.message(&format!(
             "what is left on {name} after {after} is stopped, whether it runs elsewhere by then or not"
         ));
@@ -109,7 +109,7 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
     for (part, reason) in remaining_parts(&volumes, &name) {
         printer.message(&format!("{part} stays on {name}: {reason}"));
     }
-    let copies = second_copies(&volumes, &name);
+    let copies = parts_with_replica_on(&volumes, &name);
     if !copies.is_empty() {
         printer.message(&format!(
             "the only second copy of {} is still on {name}, and falls behind while that node is off; \
@@ -186,7 +186,7 @@ fn unused_parts(volumes: &[Volume], node: &str) -> Vec<String> {
 }
 
 /// Returns the volume parts whose second copy (replica) is on the node.
-fn second_copies(volumes: &[Volume], node: &str) -> Vec<String> {
+fn parts_with_replica_on(volumes: &[Volume], node: &str) -> Vec<String> {
     let has_copy = |part: &&VolumePart| part.second.iter().any(|second| second.node == node);
     let parts = volumes.iter().flat_map(|volume| {
         volume.parts.iter().filter(has_copy).map(|part| format!("{}/{}", volume.name, part.name))
@@ -194,8 +194,8 @@ fn second_copies(volumes: &[Volume], node: &str) -> Vec<String> {
     parts.collect()
 }
 
-/// Returns whether the part is on the node and is not being moved. The node's own part of a per-node volume is
-/// excluded, because it belongs there.
+/// Returns whether the part is on the node and is not being moved. A per-node volume has a part that is named after the
+/// node; that part is excluded, because it is meant to stay there.
 fn is_left_on_node(part: &VolumePart, node: &str) -> bool {
     part.node == node && part.name != node && part.moves_to.is_empty()
 }
@@ -230,13 +230,13 @@ async fn wait_until_empty(
                 } else {
                     lines
                         .iter()
-                        .filter(|line| !reported.contains(&without_seconds(line)))
+                        .filter(|line| !reported.contains(&strip_countdowns(line)))
                         .for_each(|line| printer.message(line));
                 }
                 if node.tasks == 0 && node.drain_waits.is_empty() {
                     return Ok(());
                 }
-                reported = lines.iter().map(|line| without_seconds(line)).collect();
+                reported = lines.iter().map(|line| strip_countdowns(line)).collect();
             }
             Err(error) if matches!(error.exit, Exit::Unreachable | Exit::TimedOut) => {
                 let is_first = unreachable_since.is_none();
@@ -261,7 +261,7 @@ async fn wait_until_empty(
 
 /// Removes countdowns such as the `9` in `9 s`, so that a line is not printed again only because its deadline is
 /// closer.
-fn without_seconds(line: &str) -> String {
+fn strip_countdowns(line: &str) -> String {
     let words: Vec<&str> = line.split(' ').collect();
     let is_countdown = |pair: &[&str]| pair[1] == "s" && pair[0].parse::<u64>().is_ok();
     let kept = words.windows(2).filter(|pair| !is_countdown(pair)).map(|pair| pair[0]);

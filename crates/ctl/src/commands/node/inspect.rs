@@ -22,7 +22,7 @@ pub struct NodeInspectArgs {
     pub docker: DockerInspectArgs,
 
     #[command(flatten)]
-    pub show: OutputArgs,
+    pub output_args: OutputArgs,
 }
 
 pub async fn run(args: &NodeInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
@@ -37,19 +37,19 @@ async fn inspect_node(
     args: &NodeInspectArgs,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let request = GetNodeRequest { node: node.to_owned(), stale: args.show.stale };
+    let request = GetNodeRequest { node: node.to_owned(), stale: args.output_args.stale };
     let response = invocation.client()?.get_node(request).await?;
     let view = NodeView::from(response.node.unwrap_or_default());
-    if args.show.quiet {
-        return invocation.printer.data(&view.id);
+    if args.output_args.quiet {
+        return invocation.printer.print_line(&view.id);
     }
-    if let Some(shape) = args.docker.custom_format() {
-        return invocation.printer.formatted_object(&docker::node_object(&view), shape);
+    if let Some(template) = args.docker.custom_format() {
+        return invocation.printer.formatted_object(&docker::node_object(&view), template);
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
-    invocation.printer.raw(describe(view).as_bytes())
+    invocation.printer.write_stdout(describe(view).as_bytes())
 }
 
 fn describe(view: NodeView) -> String {
@@ -58,7 +58,7 @@ fn describe(view: NodeView) -> String {
     let resources = |cpu: u64, memory: u64| {
         worker_only(format!("{} cores, {}", format_cores(cpu), format_bytes(memory)))
     };
-    let generic: Vec<String> = view.generic.iter().map(generic_resource).collect();
+    let generic: Vec<String> = view.generic.iter().map(format_generic_resource).collect();
     format_pairs(&[
         ("id", view.id),
         ("name", view.name),
@@ -85,7 +85,7 @@ fn describe(view: NodeView) -> String {
     ])
 }
 
-fn generic_resource(resource: &GenericView) -> String {
+fn format_generic_resource(resource: &GenericView) -> String {
     match resource.names.as_slice() {
         [] => format!("{} {}", resource.count, resource.kind),
         names => format!("{} {}: {}", resource.count, resource.kind, names.join(" ")),

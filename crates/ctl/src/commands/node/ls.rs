@@ -9,7 +9,7 @@ use crate::hosts::merge_host_rows;
 use crate::invocation::Invocation;
 use crate::output::{DockerListArgs, OutputArgs, OutputFormat, Table};
 use crate::template::docker;
-use crate::text::{ago, capitalize};
+use crate::text::{capitalize, format_time_ago};
 
 #[derive(Debug, clap::Args)]
 pub struct NodeLsArgs {
@@ -17,7 +17,7 @@ pub struct NodeLsArgs {
     docker: DockerListArgs,
 
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 const FILTER_KEYS: &[FilterKey<NodeView>] = &[
@@ -31,14 +31,14 @@ const FILTER_KEYS: &[FilterKey<NodeView>] = &[
 ];
 
 pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let nodes = invocation.client()?.all_nodes(args.show.stale).await?;
+    let nodes = invocation.client()?.all_nodes(args.output_args.stale).await?;
     let mut rows: Vec<NodeView> = nodes.into_iter().map(NodeView::from).collect();
     apply_filters(&mut rows, &args.docker.filter, FILTER_KEYS)?;
     let printer = &mut invocation.printer;
-    if args.show.quiet {
-        return rows.iter().try_for_each(|row| printer.data(&row.id));
+    if args.output_args.quiet {
+        return rows.iter().try_for_each(|row| printer.print_line(&row.id));
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return printer.json(&rows);
     }
     let mut table = Table::new([
@@ -54,7 +54,8 @@ pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), E
     ])
     .optional_columns(&["SINCE", "ADDRESS", "ID", "AVAILABILITY"]);
     let now = invocation.clock.now_ms();
-    // With `--format`, a host's manager and worker rows are not merged, so that scripts keep their output.
+    // A host that is both manager and worker normally gets one row. With `--format`, it keeps two, so that the output
+    // for existing scripts does not change.
     let rows = if args.docker.format.is_some() { rows } else { merge_host_rows(rows) };
     for row in rows {
         let notes = [row.trouble().unwrap_or(&row.message), row.panic().unwrap_or_default()];
@@ -77,7 +78,7 @@ pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), E
         };
         let since = match row.state_since_ms {
             0 => String::new(),
-            ms => ago(ms, now),
+            ms => format_time_ago(ms, now),
         };
         table.row([
             row.id,
@@ -90,7 +91,7 @@ pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), E
             tasks,
             since,
         ]);
-        fields.into_iter().for_each(|(name, value)| table.field(name, value));
+        fields.into_iter().for_each(|(name, value)| table.add_template_field(name, value));
     }
     printer.formatted_table(&table, args.docker.format.as_ref())
 }

@@ -22,7 +22,7 @@ pub async fn run(args: &NodePsArgs, invocation: &mut Invocation) -> Result<(), E
     let all_nodes = [String::new()];
     let nodes = if args.nodes.is_empty() { all_nodes.as_slice() } else { &args.nodes };
     for node in nodes {
-        rows.extend(sort_tasks(client.all_tasks("", node, args.list.show.stale).await?));
+        rows.extend(sort_tasks(client.all_tasks("", node, args.list.output_args.stale).await?));
     }
     args.list.print(rows, invocation)
 }

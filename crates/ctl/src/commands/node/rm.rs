@@ -41,7 +41,7 @@ pub async fn run(args: &NodeRmArgs, invocation: &mut Invocation) -> Result<(), E
                 one_line(&removed.set_aside.join(", "))
             ));
         }
-        invocation.printer.data(&removed.id)
+        invocation.printer.print_line(&removed.id)
     })
     .await
 }

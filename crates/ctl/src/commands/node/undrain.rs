@@ -28,7 +28,7 @@ pub async fn run(args: &NodeUndrainArgs, invocation: &mut Invocation) -> Result<
             ..Default::default()
         };
         client.update_node(request).await?;
-        invocation.printer.data(&node.id)
+        invocation.printer.print_line(&node.id)
     })
     .await
 }

@@ -62,5 +62,5 @@ pub async fn run(args: &NodeUpdateArgs, invocation: &mut Invocation) -> Result<(
             ..Default::default()
         })
         .await?;
-    invocation.printer.data(&node.id)
+    invocation.printer.print_line(&node.id)
 }

@@ -51,7 +51,7 @@ pub async fn run(args: &RegistryLoginArgs, invocation: &mut Invocation) -> Resul
     if expires_soon {
         invocation.printer.message(&short_lived_warning(&registry));
     }
-    invocation.printer.data(&registry)
+    invocation.printer.print_line(&registry)
 }
 
 /// Reads the password from all of standard input with `--password-stdin`, or else prompts for it on a terminal.

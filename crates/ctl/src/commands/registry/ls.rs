@@ -6,12 +6,12 @@ use serde::Serialize;
 
 use crate::invocation::Invocation;
 use crate::output::{OutputArgs, OutputFormat, Table};
-use crate::text::ago;
+use crate::text::format_time_ago;
 
 #[derive(Debug, clap::Args)]
 pub struct RegistryLsArgs {
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 #[derive(Serialize)]
@@ -22,7 +22,7 @@ struct LoginView {
 }
 
 pub async fn run(args: &RegistryLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let request = ListLoginsRequest { stale: args.show.stale };
+    let request = ListLoginsRequest { stale: args.output_args.stale };
     let logins = invocation.client()?.list_logins(request).await?.logins;
     let rows: Vec<LoginView> = logins
         .into_iter()
@@ -33,16 +33,16 @@ pub async fn run(args: &RegistryLsArgs, invocation: &mut Invocation) -> Result<(
         })
         .collect();
     let printer = &mut invocation.printer;
-    if args.show.quiet {
-        return rows.iter().try_for_each(|row| printer.data(&row.registry));
+    if args.output_args.quiet {
+        return rows.iter().try_for_each(|row| printer.print_line(&row.registry));
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return printer.json(&rows);
     }
     let mut table = Table::new(["REGISTRY", "USERNAME", "CHANGED"]);
     let now = invocation.clock.now_ms();
     for row in rows {
-        table.row([row.registry, row.username, ago(row.changed_at_ms, now)]);
+        table.row([row.registry, row.username, format_time_ago(row.changed_at_ms, now)]);
     }
     printer.table(&table)
 }

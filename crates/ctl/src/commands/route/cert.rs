@@ -7,7 +7,7 @@ use cluster_input::quote::one_line;
 use cluster_pb::control::v1::SetRouteCertificateRequest;
 
 use super::RouteHostArgs;
-use crate::commands::service::registry::warn;
+use crate::commands::service::registry::print_warnings;
 use crate::flags::read_pem;
 use crate::invocation::Invocation;
 use crate::text::format_rfc3339;
@@ -55,6 +55,6 @@ pub async fn run(args: &RouteCertArgs, invocation: &mut Invocation) -> Result<()
             (one_line(&certificate.issuer), format_rfc3339(certificate.not_after_ms));
         invocation.printer.message(&format!("issued by {issuer}, valid until {expiry}"));
     }
-    warn(invocation, &stored.warnings);
-    invocation.printer.data(host)
+    print_warnings(invocation, &stored.warnings);
+    invocation.printer.print_line(host)
 }

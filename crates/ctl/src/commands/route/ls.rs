@@ -3,7 +3,7 @@
 use cluster_client::Error;
 use cluster_client::view::RouteStatusView;
 
-use crate::commands::service::registry::warn;
+use crate::commands::service::registry::print_warnings;
 use crate::invocation::Invocation;
 use crate::output::{OutputArgs, OutputFormat, Table};
 
@@ -18,22 +18,22 @@ pub struct RouteLsArgs {
     service: Option<String>,
 
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 pub async fn run(args: &RouteLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let service = args.service.as_deref().unwrap_or_default();
-    let listed = invocation.client()?.all_routes(service, args.show.stale).await?;
+    let listed = invocation.client()?.all_routes(service, args.output_args.stale).await?;
     let rows: Vec<RouteStatusView> = listed.routes.into_iter().map(Into::into).collect();
     let printer = &mut invocation.printer;
-    if args.show.quiet {
-        return rows.iter().try_for_each(|row| printer.data(&row.route.name()));
+    if args.output_args.quiet {
+        return rows.iter().try_for_each(|row| printer.print_line(&row.route.name()));
     }
-    match args.show.output {
+    match args.output_args.output {
         OutputFormat::Json => printer.json(&rows)?,
         OutputFormat::Table => printer.table(&table(rows, listed.now_ms))?,
     }
-    warn(invocation, &listed.warnings);
+    print_warnings(invocation, &listed.warnings);
     Ok(())
 }
 

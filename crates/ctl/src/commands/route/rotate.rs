@@ -40,7 +40,7 @@ pub async fn rotate_ca(args: &RouteRotateCaArgs, invocation: &mut Invocation) ->
         );
         return Ok(());
     }
-    invocation.printer.data(certificate.trim_end())?;
+    invocation.printer.print_line(certificate.trim_end())?;
     invocation
         .printer
         .message("make your clients trust this CA, then run `clusterctl route rotate-ca --finish`");
@@ -52,7 +52,7 @@ pub async fn rotate_acme_key(
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
     let timeout = invocation.global.timeout.saturating_add(ACME_TIMEOUT);
-    let mut client = Client::open(&invocation.global.selection(), timeout)?;
+    let mut client = Client::open(&invocation.global.context_selection(), timeout)?;
     let request = RotateAcmeKeysRequest { force: args.force };
     let accounts = client.rotate_acme_keys(request).await?.accounts;
     if accounts.is_empty() {

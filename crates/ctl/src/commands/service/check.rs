@@ -5,7 +5,7 @@ use cluster_client::{Error, Exit};
 use cluster_compose::stack::routing_problem;
 use cluster_model::{ServiceSpec, validate};
 use cluster_pb::types::v1 as pb;
-use cluster_wire::error::split_field;
+use cluster_wire::error::split_field_error;
 use cluster_wire::spec::service_spec_from_pb;
 
 use super::options;
@@ -13,17 +13,22 @@ pub use super::options::SpecVerb;
 
 /// Validates the spec of a new service.
 pub fn validate_new_spec(spec: &pb::ServiceSpec) -> Result<(), Error> {
-    check_admission(SpecVerb::Create, None, spec, &decode(SpecVerb::Create, spec)?)
+    check_admission(SpecVerb::Create, None, spec, &decode_and_validate(SpecVerb::Create, spec)?)
 }
 
-/// Validates an updated spec. If the old spec already violates this binary's rules, the managers run a different
-/// release, and validation is left to them.
+/// Validates an updated spec. If the old spec, which the managers accepted, violates this binary's rules, the managers
+/// must run a release with other rules, so validation is left to them.
 pub fn validate_updated_spec(
     before: &pb::ServiceSpec,
     after: &pb::ServiceSpec,
 ) -> Result<(), Error> {
-    let Ok(before) = decode(SpecVerb::Update, before) else { return Ok(()) };
-    check_admission(SpecVerb::Update, Some(&before), after, &decode(SpecVerb::Update, after)?)
+    let Ok(before) = decode_and_validate(SpecVerb::Update, before) else { return Ok(()) };
+    check_admission(
+        SpecVerb::Update,
+        Some(&before),
+        after,
+        &decode_and_validate(SpecVerb::Update, after)?,
+    )
 }
 
 /// Validates routes and scaling.
@@ -53,7 +58,7 @@ pub fn is_equivalent(left: &pb::ServiceSpec, right: &pb::ServiceSpec) -> bool {
 }
 
 /// Converts the spec to the model and validates it.
-fn decode(verb: SpecVerb, spec: &pb::ServiceSpec) -> Result<ServiceSpec, Error> {
+fn decode_and_validate(verb: SpecVerb, spec: &pb::ServiceSpec) -> Result<ServiceSpec, Error> {
     let decoded = service_spec_from_pb(spec.clone())
         .map_err(|error| usage_error(verb, spec, &error.field, &error.problem))?;
     validate::service(&decoded)
@@ -78,7 +83,7 @@ fn usage_error(verb: SpecVerb, spec: &pb::ServiceSpec, field: &str, problem: &st
 
 /// Replaces the field in a manager's error by the flag that set it.
 pub fn name_flag_in_error(verb: SpecVerb, spec: &pb::ServiceSpec, error: Error) -> Error {
-    let named = split_field(&error.message);
+    let named = split_field_error(&error.message);
     let Some((field, problem)) = named.filter(|_| error.exit == Exit::Refused) else {
         return error;
     };

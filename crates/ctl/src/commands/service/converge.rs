@@ -65,22 +65,22 @@ pub struct WaitArgs {
 
     /// Whether to wait only until the tasks have started.
     #[arg(skip)]
-    only_started: bool,
+    waits_only_for_start: bool,
 
     /// The time that the service's health check may take to produce a result.
     #[arg(skip)]
-    check: Duration,
+    health_check_timeout: Duration,
 
     /// Timeout for a job. `None` waits until the job ends.
     #[arg(skip)]
     job_timeout: Option<Duration>,
 
     #[arg(skip)]
-    never_limits_jobs: bool,
+    exempts_jobs_from_timeout: bool,
 
     /// Whether to skip the port check. A dependency may start listening only once its dependents exist.
     #[arg(skip)]
-    skips_ports: bool,
+    skips_port_check: bool,
 }
 
 impl WaitArgs {
@@ -94,31 +94,31 @@ impl WaitArgs {
 
     /// Exempts jobs from `--wait-timeout`, for callers whose user did not choose that timeout for jobs.
     pub fn without_job_timeout(self) -> Self {
-        Self { never_limits_jobs: true, ..self }
+        Self { exempts_jobs_from_timeout: true, ..self }
     }
 
     pub fn is_detached(&self) -> bool {
         self.detach
     }
 
-    /// Returns the settings for a dependency of other services. It needs no settle time, and is awaited even with
-    /// `--detach`.
+    /// Returns the settings for waiting on a service that other services depend on. Such a service needs no settle
+    /// time, and is awaited even with `--detach`.
     pub fn for_dependency(&self, only_started: bool) -> Self {
         // The default timeout does not apply to a running job, because a migration may take hours.
-        let job_timeout = self.wait_timeout.filter(|_| !self.never_limits_jobs);
+        let job_timeout = self.wait_timeout.filter(|_| !self.exempts_jobs_from_timeout);
         Self {
             detach: false,
             settle: Duration::ZERO,
-            only_started,
+            waits_only_for_start: only_started,
             job_timeout,
-            skips_ports: true,
+            skips_port_check: true,
             ..self.clone()
         }
     }
 
     /// Allows a started task up to `timeout` for its health check to produce a result.
     pub fn with_health_check_timeout(&self, timeout: Duration) -> Self {
-        Self { check: timeout, ..self.clone() }
+        Self { health_check_timeout: timeout, ..self.clone() }
     }
 
     /// Deducts the time since `start` from the settle time, for services that settle concurrently.
@@ -190,7 +190,7 @@ async fn wait_and_report(
         Err(error) => {
             display.clear_failures(printer);
             if error.exit != Exit::Unreachable {
-                last_lines::show(&goal.id, client, invocation).await;
+                last_lines::print_last_lines(&goal.id, client, invocation).await;
             }
             return Err(error);
         }
@@ -207,18 +207,18 @@ fn report_outcome(
     outcome: WatchOutcome,
 ) {
     let line = match outcome {
-        WatchOutcome::Converged if goal.is_global && display.last.desired == 0 => {
+        WatchOutcome::Converged if goal.is_global && display.last_view.desired == 0 => {
             format!(
                 "service {} runs on no node yet: none is active and meets its constraints",
                 goal.name
             )
         }
         WatchOutcome::Converged => {
-            let lines = &display.last.lines;
+            let lines = &display.last_view.lines;
             let has_ended = goal.allows_completion
                 && !lines.is_empty()
                 && lines.iter().all(|line| line.is(ObservedState::Complete));
-            let status = match (goal.is_job || has_ended, wait_args.only_started) {
+            let status = match (goal.is_job || has_ended, wait_args.waits_only_for_start) {
                 (_, true) => "has started",
                 (true, false) => "completed",
                 (false, false) => "converged",
@@ -274,12 +274,12 @@ async fn watch_with_retry(
         stall_timeout: wait_args.wait_timeout(),
         rollout_start_timeout: wait_args.wait_timeout.unwrap_or(ROLLOUT_START_TIMEOUT),
         job_timeout: wait_args.job_timeout,
-        health_check_timeout: wait_args.check,
+        health_check_timeout: wait_args.health_check_timeout,
         settle_time: wait_args.settle,
         may_exit: goal.allows_completion,
-        only_started: wait_args.only_started,
+        needs_only_start: wait_args.waits_only_for_start,
     };
-    let mut tracker = ProgressTracker::new(limits, goal.before.clone(), Instant::now());
+    let mut tracker = ProgressTracker::new(limits, goal.baseline.clone(), Instant::now());
     let mut unreachable_since: Option<Instant> = None;
     loop {
         let error = match open_watch(client, goal).await {
@@ -295,7 +295,7 @@ async fn watch_with_retry(
                 .await
                 {
                     Ok(WatchOutcome::Converged)
-                        if !goal.ignores_ports && !wait_args.skips_ports =>
+                        if !goal.skips_port_check && !wait_args.skips_port_check =>
                     {
                         let (service, before) = (tracker.service(), &goal.port_baseline);
                         Box::pin(verify_ports(service, before, client, printer, wait_args)).await?;
@@ -366,7 +366,7 @@ async fn follow_stream(
             ProgressVerdict::Failing { reason, next_steps } => {
                 return Err(WatchError::Fatal(failure_error(goal, &reason, next_steps)));
             }
-            ProgressVerdict::TasksExit { reason } => {
+            ProgressVerdict::TasksCompleted { reason } => {
                 let advice = if goal.is_in_stack {
                     "`mode: replicated-job` below its `deploy:`"
                 } else {
@@ -473,33 +473,33 @@ fn timeout_error(goal: &ConvergenceGoal, reason: &str) -> Error {
 /// Displays progress: redrawn in place on a terminal, and otherwise as one line for each change.
 struct ProgressDisplay {
     quiet: bool,
-    last: ProgressView,
+    last_view: ProgressView,
 }
 
 impl ProgressDisplay {
     fn new(quiet: bool) -> Self {
-        Self { quiet, last: ProgressView::default() }
+        Self { quiet, last_view: ProgressView::default() }
     }
 
     fn show(&mut self, printer: &mut Printer, progress: ProgressView) {
-        if !self.quiet && progress != self.last {
+        if !self.quiet && progress != self.last_view {
             if printer.can_redraw() {
                 printer.draw(&render::full_display(&progress, printer.max_live_lines()));
             } else {
-                for line in render::changes(&self.last, &progress) {
+                for line in render::changed_lines(&self.last_view, &progress) {
                     printer.message(&line);
                 }
             }
         }
-        self.last = progress;
+        self.last_view = progress;
     }
 
     /// Redraws the last frame on a terminal without the failure reasons, because the error below it includes the
     /// reason.
     fn clear_failures(&mut self, printer: &mut Printer) {
         if printer.has_drawn() {
-            self.last.lines.iter_mut().for_each(|line| line.failure.clear());
-            printer.draw(&render::full_display(&self.last, printer.max_live_lines()));
+            self.last_view.lines.iter_mut().for_each(|line| line.failure.clear());
+            printer.draw(&render::full_display(&self.last_view, printer.max_live_lines()));
         }
     }
 

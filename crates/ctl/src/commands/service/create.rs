@@ -17,7 +17,7 @@ use cluster_values::port::{PublishedPorts, publish};
 
 use super::converge::{self, ConvergenceGoal, WaitArgs};
 use super::dry_run::{self, DryRun, DryRunPlan};
-use super::options::{CreateFlags, drop_unset};
+use super::options::{CreateFlags, drop_empty_options};
 use super::registry::RegistryArgs;
 use super::routing::{self, CreateRouteArgs};
 use super::settings::{self, ServiceSettingsArgs};
@@ -163,11 +163,11 @@ pub async fn run(args: &ServiceCreateArgs, invocation: &mut Invocation) -> Resul
     input_warnings.extend(warnings::flag_after_image::<ServiceCreateArgs>(
         args.image_and_args.get(1..).unwrap_or_default(),
     ));
-    warnings::warn(invocation, &input_warnings);
+    warnings::print_warnings(invocation, &input_warnings);
     let mut client = invocation.client()?;
     check_role_constraint(None, &spec, &mut client).await?;
     let keep_tag = args.registry.no_resolve_image;
-    let routing = routing::if_changed(None, &desired_routing);
+    let routing = routing::routing_if_changed(None, &desired_routing);
     let request =
         CreateServiceRequest { spec: Some(spec.clone()), keep_tag, routing, ..Default::default() };
     let explain = |error| check::name_flag_in_error(check::SpecVerb::Create, &spec, error);
@@ -181,7 +181,7 @@ pub async fn run(args: &ServiceCreateArgs, invocation: &mut Invocation) -> Resul
     }
     args.registry.send_credentials(&mut client, &spec, invocation).await?;
     let created = client.create_service(request).await.map_err(explain)?;
-    invocation.printer.data(&created.id)?;
+    invocation.printer.print_line(&created.id)?;
     let goal = ConvergenceGoal::for_create(created.id, &spec, created.version)
         .with_warnings(created.warnings);
     converge::wait(invocation, &mut client, &goal.with_routes(&desired_routing), &args.wait).await
@@ -228,7 +228,7 @@ fn build_spec(
     spec.replicas = u32::from(!settings::is_global(&spec));
     args.placement.apply(spec.task.get_or_insert_default())?;
     args.settings.apply(&mut spec)?;
-    drop_unset(spec.task.get_or_insert_default().container.get_or_insert_default());
+    drop_empty_options(spec.task.get_or_insert_default().container.get_or_insert_default());
     Ok(spec)
 }
 

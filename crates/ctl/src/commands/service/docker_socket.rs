@@ -46,8 +46,8 @@ pub fn is_internal_label(label: &str) -> bool {
     [AS_SENT_LABEL, PREVIOUS_LABEL].contains(&label)
 }
 
-/// Copies labels that the Compose file does not set from `before`: the Docker API's internal labels, and the grant if
-/// the service keeps its socket.
+/// Copies labels that the Compose file does not set from `before`: the Docker API's internal labels, and the label with
+/// the access level if the service keeps its socket.
 pub fn preserve_labels(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
     let keeps_socket = socket(spec).and(socket(before)).is_some();
     for (key, value) in &before.labels {

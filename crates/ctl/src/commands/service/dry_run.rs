@@ -172,21 +172,21 @@ pub async fn show_plan(
     for step in view.steps {
         table.row([step.action, step.task, step.node, step.from, step.reason]);
     }
-    printer.raw(format!("{table}\n{totals}\n").as_bytes())?;
+    printer.write_stdout(format!("{table}\n{totals}\n").as_bytes())?;
     let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
     if !view.routes.is_empty() {
         let mut table = Table::new(["SERVICE", "FIELD", "FROM", "TO"]);
         for RoutingChange { service, field, from, to } in view.routes {
             table.row([service, field.to_owned(), or_dash(from), or_dash(to)]);
         }
-        printer.raw(format!("\n{table}").as_bytes())?;
+        printer.write_stdout(format!("\n{table}").as_bytes())?;
     }
     if !view.volumes.is_empty() {
         let mut table = Table::new(["VOLUME", "FIELD", "FROM", "TO"]);
         for VolumeChange { volume, field, from, to } in view.volumes {
             table.row([volume, field.to_owned(), or_dash(from), or_dash(to)]);
         }
-        printer.raw(format!("\n{table}").as_bytes())?;
+        printer.write_stdout(format!("\n{table}").as_bytes())?;
     }
     if !view.second_copies.is_empty() {
         let mut table = Table::new(["SECOND COPY", "FROM", "TO"]);
@@ -194,7 +194,7 @@ pub async fn show_plan(
             let to = to.unwrap_or_else(|| "stays: no other node can take it now".to_owned());
             table.row([part, from, to]);
         }
-        printer.raw(format!("\n{table}").as_bytes())?;
+        printer.write_stdout(format!("\n{table}").as_bytes())?;
     }
     printer.message("this is a forecast: nothing was changed");
     Ok(())

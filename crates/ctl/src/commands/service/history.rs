@@ -7,7 +7,7 @@ use cluster_pb::types::v1::Revision;
 
 use crate::invocation::Invocation;
 use crate::output::{OutputArgs, OutputFormat, Table};
-use crate::text::ago;
+use crate::text::format_time_ago;
 
 #[derive(Debug, clap::Args)]
 pub struct ServiceHistoryArgs {
@@ -15,18 +15,18 @@ pub struct ServiceHistoryArgs {
     service: String,
 
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 pub async fn run(args: &ServiceHistoryArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
-    let revisions = list_revisions(&mut client, &args.service, args.show.stale).await?;
+    let revisions = list_revisions(&mut client, &args.service, args.output_args.stale).await?;
     let rows: Vec<RevisionView> = revisions.into_iter().map(RevisionView::from).collect();
     let printer = &mut invocation.printer;
-    if args.show.quiet {
-        return rows.iter().try_for_each(|row| printer.data(&row.revision.to_string()));
+    if args.output_args.quiet {
+        return rows.iter().try_for_each(|row| printer.print_line(&row.revision.to_string()));
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return printer.json(&rows);
     }
     let mut table = Table::new(["REVISION", "CREATED", "IMAGE", "TASKS", ""]);
@@ -39,7 +39,7 @@ pub async fn run(args: &ServiceHistoryArgs, invocation: &mut Invocation) -> Resu
         };
         table.row([
             row.revision.to_string(),
-            ago(row.created_at_ms, now),
+            format_time_ago(row.created_at_ms, now),
             row.spec.container.image,
             row.tasks.to_string(),
             mark.to_owned(),

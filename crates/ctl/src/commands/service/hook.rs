@@ -32,10 +32,10 @@ pub async fn run(args: &ServiceHookArgs, invocation: &mut Invocation) -> Result<
     let request = SetHookRequest { service: service.clone(), rotate: *rotate, remove: *rm };
     let url = invocation.client()?.set_hook(request).await?.url;
     if *rm {
-        return invocation.printer.data(service);
+        return invocation.printer.print_line(service);
     }
     invocation
         .printer
         .message("keep this URL secret: whoever has it can deploy any tag of the image");
-    invocation.printer.data(&url)
+    invocation.printer.print_line(&url)
 }

@@ -22,7 +22,7 @@ use super::routing::format_scaling;
 use crate::invocation::{Invocation, for_each};
 use crate::output::{DockerInspectArgs, OutputArgs, OutputFormat, format_pairs};
 use crate::template::docker;
-use crate::text::{ago, format_bytes, format_cores, format_rfc3339, format_until};
+use crate::text::{format_bytes, format_cores, format_rfc3339, format_time_ago, format_until};
 
 /// Maximum number of events in the text output. The JSON output has all retained events.
 const MAX_EVENTS_SHOWN: usize = 10;
@@ -37,7 +37,7 @@ pub struct ServiceInspectArgs {
     pub docker: DockerInspectArgs,
 
     #[command(flatten)]
-    pub show: OutputArgs,
+    pub output_args: OutputArgs,
 }
 
 pub async fn run(args: &ServiceInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
@@ -52,21 +52,21 @@ async fn inspect_service(
     args: &ServiceInspectArgs,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let request = GetServiceRequest { service: service.to_owned(), stale: args.show.stale };
+    let request = GetServiceRequest { service: service.to_owned(), stale: args.output_args.stale };
     let response = invocation.client()?.get_service(request).await?;
     let service = response.service.unwrap_or_default();
     let routes = route_rows(&service);
     let view = ServiceView::from(service);
-    if args.show.quiet {
-        return invocation.printer.data(&view.id);
+    if args.output_args.quiet {
+        return invocation.printer.print_line(&view.id);
     }
-    if let Some(shape) = args.docker.custom_format() {
-        return invocation.printer.formatted_object(&docker::service_object(&view), shape);
+    if let Some(template) = args.docker.custom_format() {
+        return invocation.printer.formatted_object(&docker::service_object(&view), template);
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
-    invocation.printer.raw(describe(&view, routes, invocation.clock.now_ms()).as_bytes())
+    invocation.printer.write_stdout(describe(&view, routes, invocation.clock.now_ms()).as_bytes())
 }
 
 fn describe(view: &ServiceView, routes: InspectRows, now: u64) -> String {
@@ -76,7 +76,7 @@ fn describe(view: &ServiceView, routes: InspectRows, now: u64) -> String {
     if !view.events.is_empty() {
         text.push_str("events:\n");
         let last = view.events.iter().rev().take(MAX_EVENTS_SHOWN);
-        let rows = last.map(|event| (ago(event.at_ms, now), event.text.clone()));
+        let rows = last.map(|event| (format_time_ago(event.at_ms, now), event.text.clone()));
         for (age, detail) in rows {
             text.push_str(&format!("  {age:<15} {}\n", one_line(&detail)));
         }
@@ -143,14 +143,14 @@ fn container_rows(view: &ServiceView) -> InspectRows {
         ("health", format_health(&task.health)),
         ("readiness", task.health.readiness.as_ref().map(format_probe).unwrap_or_default()),
         ("startup", task.health.startup.as_ref().map(format_probe).unwrap_or_default()),
-        ("restart", restart_policy(&task.restart)),
-        ("stop", stop_settings(view)),
+        ("restart", format_restart_policy(&task.restart)),
+        ("stop", format_stop_settings(view)),
     ]);
     rows
 }
 
-/// Returns the rows for routes, scaling and the deploy hook. Routes use the syntax of `--route-add`, because that flag
-/// replaces all keys of a route.
+/// Returns the rows for routes, scaling and the deploy hook. Routes are shown in the syntax of `--route-add`, so that
+/// users can copy and edit them: that flag replaces a whole route, with all its keys.
 fn route_rows(service: &pb::Service) -> InspectRows {
     let Some(routing) = &service.routing else { return Vec::new() };
     let mut rows: InspectRows =
@@ -164,9 +164,10 @@ fn route_rows(service: &pb::Service) -> InspectRows {
 fn policy_rows(view: &ServiceView) -> InspectRows {
     let (spec, task) = (&view.spec, &view.spec.task);
     let is_long_running = view.run.is_none();
-    let policy =
-        |policy: &UpdateView| if is_long_running { update_policy(policy) } else { String::new() };
-    let optional = |ms: Option<u64>| ms.map(duration::exact).unwrap_or_default();
+    let policy = |policy: &UpdateView| {
+        if is_long_running { format_update_policy(policy) } else { String::new() }
+    };
+    let optional = |ms: Option<u64>| ms.map(duration::format_exact).unwrap_or_default();
     let affinities: Vec<String> = task.affinities.iter().map(format_affinity).collect();
     let per_node = match task.max_per_node {
         0 => String::new(),
@@ -175,7 +176,7 @@ fn policy_rows(view: &ServiceView) -> InspectRows {
     vec![
         ("update", policy(&spec.update)),
         ("rollback", policy(&spec.rollback)),
-        ("silent node", disconnect_policy(&spec.disconnect)),
+        ("silent node", format_disconnect_policy(&spec.disconnect)),
         ("priority", spec.priority.to_string()),
         ("max unavailable", spec.max_unavailable.clone()),
         ("kept after finish", optional(spec.ttl_after_finished_ms)),
@@ -203,16 +204,16 @@ fn format_rollout(rollout: &RolloutView, now: u64) -> String {
         count => format!(", {count} failed"),
     };
     let detail = if message.is_empty() { String::new() } else { format!(": {message}") };
-    let since = ago(*since_ms, now);
+    let since = format_time_ago(*since_ms, now);
     format!(
         "{kind} from revision {from} to {to} {state} {since}, {done} of {total} moved{failed}{detail}"
     )
 }
 
 fn format_job_run(run: &RunView, now: u64) -> String {
-    let started = ago(run.started_at_ms, now);
+    let started = format_time_ago(run.started_at_ms, now);
     match run.finished_at_ms {
-        Some(end) => format!("{} {}, began {started}", run.outcome, ago(end, now)),
+        Some(end) => format!("{} {}, began {started}", run.outcome, format_time_ago(end, now)),
         None => format!("began {started}"),
     }
 }
@@ -220,7 +221,7 @@ fn format_job_run(run: &RunView, now: u64) -> String {
 fn format_schedule(schedule: &ScheduleView) -> String {
     let ScheduleView { cron, time_zone, overlap, starting_deadline_ms, .. } = schedule;
     let deadline = match starting_deadline_ms {
-        Some(ms) => format!(", at most {} late", duration::exact(*ms)),
+        Some(ms) => format!(", at most {} late", duration::format_exact(*ms)),
         None => String::new(),
     };
     let (succeeded, failed) = (schedule.keep_succeeded, schedule.keep_failed);
@@ -247,13 +248,13 @@ fn format_probe(probe: &ProbeView) -> String {
     };
     format!(
         "{check}, every {}, {} timeout, {} retries",
-        duration::exact(probe.interval_ms),
-        duration::exact(probe.timeout_ms),
+        duration::format_exact(probe.interval_ms),
+        duration::format_exact(probe.timeout_ms),
         probe.retries
     )
 }
 
-fn stop_settings(view: &ServiceView) -> String {
+fn format_stop_settings(view: &ServiceView) -> String {
     let container = &view.spec.task.container;
     let signal = match &container.stop_signal {
         Some(signal) => format!("{signal}, "),
@@ -261,28 +262,31 @@ fn stop_settings(view: &ServiceView) -> String {
     };
     let drain = match view.spec.task.drain_timeout_ms {
         0 => String::new(),
-        ms => format!("{} for open connections, ", duration::exact(ms)),
+        ms => format!("{} for open connections, ", duration::format_exact(ms)),
     };
-    format!("{drain}{signal}{} grace period", duration::exact(container.stop_grace_period_ms))
+    format!(
+        "{drain}{signal}{} grace period",
+        duration::format_exact(container.stop_grace_period_ms)
+    )
 }
 
-fn update_policy(policy: &UpdateView) -> String {
+fn format_update_policy(policy: &UpdateView) -> String {
     let parallelism = match policy.parallelism.as_str() {
         "0" => "all".to_owned(),
         amount => amount.to_owned(),
     };
     let mut text = format!("{parallelism} at a time, {}", policy.order);
     if policy.delay_ms != 0 {
-        text.push_str(&format!(", {} between slots", duration::exact(policy.delay_ms)));
+        text.push_str(&format!(", {} between slots", duration::format_exact(policy.delay_ms)));
     }
     text.push_str(&format!(
         ", watched for {}, {} when more than {}% failed",
-        duration::exact(policy.monitor_ms),
+        duration::format_exact(policy.monitor_ms),
         policy.failure_action,
         policy.max_failure_ratio * 100.0
     ));
     match policy.progress_deadline_ms {
-        Some(ms) => text.push_str(&format!(" or nothing moved for {}", duration::exact(ms))),
+        Some(ms) => text.push_str(&format!(" or nothing moved for {}", duration::format_exact(ms))),
         None => text.push_str(", no deadline"),
     }
     if policy.canary != 0 {
@@ -293,9 +297,9 @@ fn update_policy(policy: &UpdateView) -> String {
     text
 }
 
-fn disconnect_policy(policy: &DisconnectView) -> String {
+fn format_disconnect_policy(policy: &DisconnectView) -> String {
     match policy.after_ms {
-        Some(ms) => format!("{} {}", policy.policy, duration::exact(ms)),
+        Some(ms) => format!("{} {}", policy.policy, duration::format_exact(ms)),
         None => policy.policy.to_owned(),
     }
 }
@@ -329,14 +333,16 @@ fn format_resources(resources: &ResourcesView) -> String {
     parts.join(", ")
 }
 
-fn restart_policy(policy: &RestartView) -> String {
+fn format_restart_policy(policy: &RestartView) -> String {
     let delay = match policy.delay_ms {
         Some(ms) => format!("after {ms} ms"),
         None if policy.max_delay_ms == 60_000 => "with back-off".to_owned(),
-        None => format!("with back-off up to {}", duration::exact(policy.max_delay_ms)),
+        None => format!("with back-off up to {}", duration::format_exact(policy.max_delay_ms)),
     };
-    let window =
-        policy.window_ms.map(|ms| format!(" in {}", duration::exact(ms))).unwrap_or_default();
+    let window = policy
+        .window_ms
+        .map(|ms| format!(" in {}", duration::format_exact(ms)))
+        .unwrap_or_default();
     let attempts = match policy.max_attempts {
         Some(count) => format!(", at most {count} times{window}"),
         None => String::new(),

@@ -8,7 +8,7 @@ use cluster_values::environment::key_of;
 
 /// Sorts the lists of `spec` into their order in `before`. Lists whose order matters are skipped: arguments, name
 /// servers, spread preferences, and networks, where the first network provides the primary address.
-pub fn preserve(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
+pub fn preserve_order(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
     let port = |port: &pb::PortSpec| (port.published, port.target, port.protocol);
     // The managers return host-mode ports in the task spec.
     let host_ports = before.task.iter().flat_map(|task| &task.host_ports);
@@ -39,7 +39,7 @@ pub fn preserve(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
 }
 
 /// Preserves the order of networks and their aliases, for sources in which that order has no meaning.
-pub fn preserve_networks(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
+pub fn preserve_network_order(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
     let previous = networks(&mut before.clone()).map(std::mem::take).unwrap_or_default();
     let Some(networks) = networks(spec) else { return };
     reorder(networks, &previous, |entry| entry.network.clone());
@@ -54,7 +54,8 @@ fn networks(spec: &mut pb::ServiceSpec) -> Option<&mut Vec<pb::NetworkAttachment
     Some(&mut spec.task.as_mut()?.container.as_mut()?.options.as_mut()?.networks)
 }
 
-/// Sorts items that are in `before` first, in their previous order. Items with the same key keep their relative order.
+/// Moves the items that are in `before` to the front, in their previous order. Items with the same key keep their
+/// relative order.
 fn reorder<T, K: Ord>(list: &mut Vec<T>, before: &[T], key: impl Fn(&T) -> K) {
     let mut indices: BTreeMap<K, VecDeque<usize>> = BTreeMap::new();
     for (index, item) in before.iter().enumerate() {
@@ -87,7 +88,7 @@ mod tests {
     fn environment(before: &[&str], after: &[&str]) -> Vec<String> {
         let container = |env| pb::ContainerSpec { env: strings(env), ..Default::default() };
         let mut after = spec(container(after));
-        preserve(&mut after, &spec(container(before)));
+        preserve_order(&mut after, &spec(container(before)));
         after.task.unwrap().container.unwrap().env
     }
 
@@ -156,14 +157,14 @@ mod tests {
     fn reordered_lists_are_not_a_change() {
         let before = spec(container(false));
         let mut after = spec(container(true));
-        preserve(&mut after, &before);
+        preserve_order(&mut after, &before);
         let networks = |spec: &pb::ServiceSpec| {
             let container = spec.task.clone().unwrap().container.unwrap();
             container.options.unwrap().networks
         };
-        // The first network provides the primary address, so `preserve` does not reorder networks.
+        // The first network provides the primary address, so `preserve_order` does not reorder networks.
         assert_eq!(networks(&after)[0].network, "b");
-        preserve_networks(&mut after, &before);
+        preserve_network_order(&mut after, &before);
         assert_eq!(after, before);
     }
 
@@ -175,7 +176,7 @@ mod tests {
             spec(pb::ContainerSpec { args: strings(texts), options, ..Default::default() })
         };
         let mut after = container(&["2", "1"]);
-        preserve(&mut after, &container(&["1", "2"]));
+        preserve_order(&mut after, &container(&["1", "2"]));
         assert_eq!(after, container(&["2", "1"]));
     }
 }

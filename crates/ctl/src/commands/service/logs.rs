@@ -71,19 +71,19 @@ pub struct AccessLogArgs {
 /// Prints the access log of a host. The lines have no prefix, so that they remain valid JSON.
 pub async fn print_route_logs(
     host: &str,
-    lines: &AccessLogArgs,
+    log_args: &AccessLogArgs,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let AccessLogArgs { follow, tail, since } = *lines;
-    let lines = LogArgs { follow, tail, since, raw: true, ..LogArgs::default() };
-    stream_logs(&lines, LogsRequest { route: host.to_owned(), ..Default::default() }, invocation)
+    let AccessLogArgs { follow, tail, since } = *log_args;
+    let log_args = LogArgs { follow, tail, since, raw: true, ..LogArgs::default() };
+    stream_logs(&log_args, LogsRequest { route: host.to_owned(), ..Default::default() }, invocation)
         .await
 }
 
 /// Streams the raw output of a task until the task ends.
 pub async fn follow_task_logs(task: &str, invocation: &mut Invocation) -> Result<(), Error> {
-    let lines = LogArgs { follow: true, raw: true, ..LogArgs::default() };
-    run(&ServiceLogsArgs { object: task.to_owned(), lines }, invocation).await
+    let log_args = LogArgs { follow: true, raw: true, ..LogArgs::default() };
+    run(&ServiceLogsArgs { object: task.to_owned(), lines: log_args }, invocation).await
 }
 
 pub async fn print_stack_logs(
@@ -134,8 +134,8 @@ async fn stream_logs(
         printer.message(&format!("notice: {error}; asking another manager"));
         tokio::time::sleep(RETRY_DELAY).await;
         request.after = printed.resume_positions();
-        // Drop `--tail` on resume: a task without printed lines may have logged since the start, and all these lines
-        // are new.
+        // Resume from the command's start time instead of using `--tail`. A task that has printed nothing yet has no
+        // resume position, and `--tail` would skip some of the lines that it logged during the outage.
         if args.follow && request.tail.take().is_some() {
             request.since_ms = request.since_ms.max(start_ms);
         }
@@ -239,7 +239,7 @@ async fn print_stream(
 
 fn print_line(args: &LogArgs, printer: &mut Printer, line: &LogLine) -> Result<(), Error> {
     if line.after_gap {
-        printer.raw(b"--\n")?;
+        printer.write_stdout(b"--\n")?;
     }
     let is_stderr = line.stream == "stderr";
     let is_terminal =
@@ -254,10 +254,10 @@ fn print_line(args: &LogArgs, printer: &mut Printer, line: &LogLine) -> Result<(
         bytes.push(b'\n');
     }
     if is_stderr {
-        printer.raw_err(&bytes);
+        printer.write_stderr(&bytes);
         return Ok(());
     }
-    printer.raw(&bytes)
+    printer.write_stdout(&bytes)
 }
 
 fn prefix(args: &LogArgs, line: &LogLine) -> String {

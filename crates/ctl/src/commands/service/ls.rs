@@ -16,7 +16,7 @@ pub struct ServiceLsArgs {
     docker: DockerListArgs,
 
     #[command(flatten)]
-    pub show: OutputArgs,
+    pub output_args: OutputArgs,
 }
 
 /// Maximum number of routes that are shown for each service. `route ls` shows all routes.
@@ -30,7 +30,7 @@ const FILTER_KEYS: &[FilterKey<ServiceView>] = &[
 ];
 
 pub async fn run(args: &ServiceLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let services = invocation.client()?.all_services(args.show.stale).await?;
+    let services = invocation.client()?.all_services(args.output_args.stale).await?;
     args.print(services, invocation)
 }
 
@@ -43,10 +43,10 @@ impl ServiceLsArgs {
         let mut rows: Vec<ServiceView> = services.into_iter().map(ServiceView::from).collect();
         apply_filters(&mut rows, &self.docker.filter, FILTER_KEYS)?;
         let printer = &mut invocation.printer;
-        if self.show.quiet {
-            return rows.iter().try_for_each(|row| printer.data(&row.id));
+        if self.output_args.quiet {
+            return rows.iter().try_for_each(|row| printer.print_line(&row.id));
         }
-        if self.show.output == OutputFormat::Json {
+        if self.output_args.output == OutputFormat::Json {
             return printer.json(&rows);
         }
         let mut table = Table::new(["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"])

@@ -69,7 +69,7 @@ pub fn describe(options: &ContainerOptions) -> Vec<String> {
     let (mut values, mut switches) = (Vec::new(), Vec::new());
     for row in CONTAINER_OPTIONS {
         let flag = row.input.flag_name(SpecVerb::Create);
-        for value in (row.show)(options) {
+        for value in (row.inspect_values)(options) {
             match value.as_str() {
                 "" => switches.push(flag.to_owned()),
                 value => values.push(format!("{flag}={value}")),
@@ -80,7 +80,7 @@ pub fn describe(options: &ContainerOptions) -> Vec<String> {
 }
 
 /// Removes option messages in which nothing is set, because the managers omit them from the specs that they return.
-pub fn drop_unset(container: &mut pb::ContainerSpec) {
+pub fn drop_empty_options(container: &mut pb::ContainerSpec) {
     if let Some(options) = &mut container.options {
         options.image_check.take_if(|times| *times == pb::CheckTimes::default());
     }

@@ -6,14 +6,14 @@ use std::cmp::Reverse;
 
 use cluster_client::Error;
 use cluster_client::view::TaskView;
-use cluster_input::quote::{one_line, shortened};
+use cluster_input::quote::{one_line, truncate_with_ellipsis};
 use cluster_pb::types::v1::Task;
 use cluster_wire::states::{DesiredState, HasState, ObservedState};
 
 use crate::filter::{FilterKey, apply_filters};
 use crate::invocation::Invocation;
 use crate::output::{DockerListArgs, OutputArgs, OutputFormat, Table};
-use crate::text::{ago, capitalize, format_until};
+use crate::text::{capitalize, format_time_ago, format_until};
 
 const REASON_WIDTH: usize = 60;
 
@@ -42,7 +42,7 @@ pub struct TaskListArgs {
     docker: DockerListArgs,
 
     #[command(flatten)]
-    pub show: OutputArgs,
+    pub output_args: OutputArgs,
 }
 
 const FILTER_KEYS: &[FilterKey<TaskView>] = &[
@@ -62,7 +62,7 @@ pub async fn run(args: &ServicePsArgs, invocation: &mut Invocation) -> Result<()
     let mut client = invocation.client()?;
     let mut rows: Vec<TaskView> = Vec::new();
     for service in &args.services {
-        let tasks = client.all_tasks(service, "", args.list.show.stale).await?;
+        let tasks = client.all_tasks(service, "", args.list.output_args.stale).await?;
         rows.extend(sort_tasks(tasks));
     }
     args.list.print(rows, invocation)
@@ -72,10 +72,10 @@ impl TaskListArgs {
     pub fn print(&self, mut rows: Vec<TaskView>, invocation: &mut Invocation) -> Result<(), Error> {
         apply_filters(&mut rows, &self.docker.filter, FILTER_KEYS)?;
         let printer = &mut invocation.printer;
-        if self.show.quiet {
-            return rows.iter().try_for_each(|row| printer.data(&row.id));
+        if self.output_args.quiet {
+            return rows.iter().try_for_each(|row| printer.print_line(&row.id));
         }
-        if self.show.output == OutputFormat::Json {
+        if self.output_args.output == OutputFormat::Json {
             return printer.json(&rows);
         }
         let table = table(&rows, self.no_trunc, invocation.clock.now_ms());
@@ -114,13 +114,13 @@ fn table(rows: &[TaskView], no_trunc: bool, now: u64) -> Table {
     .wrap_last_column();
     let mut previous: Option<&TaskView> = None;
     for row in rows {
-        let is_older =
+        let is_same_slot =
             previous.is_some_and(|last| last.service_id == row.service_id && last.slot == row.slot);
         // In a start-first update, the new task runs beside the old task.
         let overlaps =
-            is_older && should_run(row) && previous.is_some_and(|last| last.beside == row.id);
+            is_same_slot && should_run(row) && previous.is_some_and(|last| last.beside == row.id);
         previous = Some(row);
-        let name = match (is_older, overlaps) {
+        let name = match (is_same_slot, overlaps) {
             (false, _) => row.name.clone(),
             (true, true) => format!(" |- {}", row.name),
             (true, false) => format!(" \\_ {}", row.name),
@@ -137,9 +137,9 @@ fn table(rows: &[TaskView], no_trunc: bool, now: u64) -> Table {
             reason,
         ]);
         // `--format` gets these fields as in Docker: the name without a marker, and capitalized states.
-        table.field("Name", row.name.clone());
-        table.field("DesiredState", capitalize(&row.desired_state));
-        table.field("CurrentState", capitalize(&state));
+        table.add_template_field("Name", row.name.clone());
+        table.add_template_field("DesiredState", capitalize(&row.desired_state));
+        table.add_template_field("CurrentState", capitalize(&state));
     }
     table
 }
@@ -149,7 +149,7 @@ pub fn should_run(row: &TaskView) -> bool {
 }
 
 fn format_state(row: &TaskView, now: u64) -> String {
-    let since = ago(row.observed_at_ms, now);
+    let since = format_time_ago(row.observed_at_ms, now);
     let is_waiting = row.is(DesiredState::Ready);
     let state = &row.observed_state;
     match row.not_before_ms.filter(|_| is_waiting) {
@@ -168,7 +168,7 @@ fn format_state(row: &TaskView, now: u64) -> String {
 fn short_reason(row: &TaskView) -> String {
     let reason = format_reason(row);
     if row.error.is_empty() || reason.chars().count() <= REASON_WIDTH {
-        return shortened(&reason, REASON_WIDTH);
+        return truncate_with_ellipsis(&reason, REASON_WIDTH);
     }
     let mut causes =
         reason.rmatch_indices(": ").map(|(index, colon)| &reason[index + colon.len()..]);

@@ -47,7 +47,7 @@ impl RegistryArgs {
 }
 
 /// Prints the warnings that the managers returned with a successful response.
-pub fn warn(invocation: &mut Invocation, warnings: &[String]) {
+pub fn print_warnings(invocation: &mut Invocation, warnings: &[String]) {
     for warning in warnings {
         invocation.printer.message(&format!("warning: {warning}"));
     }

@@ -28,7 +28,7 @@ pub async fn run(args: &ServiceRestartArgs, invocation: &mut Invocation) -> Resu
     let mut goals = Vec::new();
     let request_result = for_each(invocation, &args.services, async |invocation, service| {
         let goal = restart(&mut client, service).await?;
-        invocation.printer.data(&goal.id)?;
+        invocation.printer.print_line(&goal.id)?;
         goals.push(goal);
         Ok(())
     })

@@ -13,11 +13,11 @@ pub struct ServiceRmArgs {
     services: Vec<String>,
 
     #[command(flatten)]
-    expected: Expected,
+    expected_version: Expected,
 }
 
 pub async fn run(args: &ServiceRmArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let version = args.expected.expect_version;
+    let version = args.expected_version.expect_version;
     if version.is_some() && args.services.len() > 1 {
         return Err(Error::usage("--expect-version: is for one service at a time"));
     }
@@ -25,7 +25,7 @@ pub async fn run(args: &ServiceRmArgs, invocation: &mut Invocation) -> Result<()
     for_each(invocation, &args.services, async |invocation, service| {
         let request = RemoveServiceRequest { service: service.clone(), version };
         let id = client.remove_service(request).await?.id;
-        invocation.printer.data(&id)
+        invocation.printer.print_line(&id)
     })
     .await
 }

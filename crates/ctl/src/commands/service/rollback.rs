@@ -33,14 +33,14 @@ pub struct ServiceRollbackArgs {
     with_data: bool,
 
     #[command(flatten)]
-    consent: ConfirmArgs,
+    confirmation: ConfirmArgs,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table", requires = "with_data")]
     output: OutputFormat,
 
     #[command(flatten)]
-    expected: Expected,
+    expected_version: Expected,
 
     #[command(flatten)]
     wait: WaitArgs,
@@ -57,7 +57,7 @@ pub fn parse_revision(text: &str) -> Result<u32, String> {
 pub async fn run(args: &ServiceRollbackArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     let service = converge::get_service(&mut client, &args.service).await?;
-    args.expected.check(&service)?;
+    args.expected_version.check(&service)?;
     if args.with_data {
         return with_data::run(args, &service, &mut client, invocation).await;
     }
@@ -67,7 +67,7 @@ pub async fn run(args: &ServiceRollbackArgs, invocation: &mut Invocation) -> Res
         to: args.to.unwrap_or(0),
     };
     let response = client.roll_back_service(request).await?;
-    invocation.printer.data(&service.id)?;
+    invocation.printer.print_line(&service.id)?;
     if !args.wait.is_quiet() {
         invocation.printer.message(&format!("rolling back to revision {}", response.revision));
     }

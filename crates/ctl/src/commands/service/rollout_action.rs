@@ -44,7 +44,7 @@ pub async fn run(
     let request =
         SteerRolloutRequest { service: service.id.clone(), steer: action_name.to_owned() };
     let index = client.steer_rollout(request).await?.version;
-    invocation.printer.data(&service.id)?;
+    invocation.printer.print_line(&service.id)?;
     if action == RolloutAction::Pause {
         return Ok(());
     }

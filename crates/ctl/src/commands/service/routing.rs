@@ -1,7 +1,7 @@
 //! Flags and diffs for routes and request-based autoscaling, which are stored outside the service's spec.
 
 use cluster_client::Error;
-use cluster_input::quote::shortened;
+use cluster_input::quote::truncate_with_ellipsis;
 use cluster_pb::types::v1 as pb;
 use cluster_values::amount::ReplicaSetting;
 use cluster_values::route::{format_route, route, route_identity, route_name};
@@ -39,7 +39,7 @@ impl RouteLists {
         if let Some(absent) = self.route_rm.iter().find(is_absent) {
             let hint = match routes.iter().map(route_name).collect::<Vec<_>>().join(", ") {
                 none if none.is_empty() => "it has none".to_owned(),
-                names => format!("it has {}", shortened(&names, 200)),
+                names => format!("it has {}", truncate_with_ellipsis(&names, 200)),
             };
             let message = format!("--route-rm: the service has no route `{}`", route_name(absent));
             return Err(Error::refused(message).hint(hint));
@@ -129,7 +129,10 @@ pub fn changes(
 
 /// Returns the routing for a request, or `None` if it is unchanged, so that managers without support for routes accept
 /// the request.
-pub fn if_changed(before: Option<&pb::Routing>, after: &pb::Routing) -> Option<pb::Routing> {
+pub fn routing_if_changed(
+    before: Option<&pb::Routing>,
+    after: &pb::Routing,
+) -> Option<pb::Routing> {
     (!changes("", before, after).is_empty()).then(|| after.clone())
 }
 

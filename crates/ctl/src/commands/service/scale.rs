@@ -27,7 +27,7 @@ pub struct ServiceScaleArgs {
     remove: Vec<String>,
 
     #[command(flatten)]
-    expected: Expected,
+    expected_version: Expected,
 
     #[command(flatten)]
     wait: WaitArgs,
@@ -52,7 +52,7 @@ fn parse_target(text: &str) -> Result<ScaleTarget, String> {
 pub async fn run(args: &ServiceScaleArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let single_service_flags = [
         ("--remove", !args.remove.is_empty()),
-        ("--expect-version", args.expected.expect_version.is_some()),
+        ("--expect-version", args.expected_version.expect_version.is_some()),
     ];
     if let Some((flag, _)) =
         single_service_flags.iter().find(|(_, given)| *given && args.targets.len() > 1)
@@ -63,8 +63,8 @@ pub async fn run(args: &ServiceScaleArgs, invocation: &mut Invocation) -> Result
     let mut goals = Vec::new();
     let request_result = for_each(invocation, &args.targets, async |invocation, target| {
         let (goal, scale_warnings) = scale(&mut client, target, args).await?;
-        warnings::warn(invocation, &scale_warnings);
-        invocation.printer.data(&goal.id)?;
+        warnings::print_warnings(invocation, &scale_warnings);
+        invocation.printer.print_line(&goal.id)?;
         goals.push(goal);
         Ok(())
     })
@@ -83,7 +83,7 @@ async fn scale(
     args: &ServiceScaleArgs,
 ) -> Result<(ConvergenceGoal, Vec<String>), Error> {
     let service = converge::get_service(client, &target.service).await?;
-    args.expected.check(&service)?;
+    args.expected_version.check(&service)?;
     let mut spec = service.spec.clone().unwrap_or_default();
     if is_global(&spec) {
         let message = format!(

@@ -151,7 +151,7 @@ impl<O: clap::Args> ServiceSettingsArgs<O> {
                 "--replicas: a global service runs one task on each node; leave the flag out",
             ));
         }
-        put(&mut spec.replicas, self.general.replicas.map(ReplicaSetting::minimum));
+        set_if_given(&mut spec.replicas, self.general.replicas.map(ReplicaSetting::minimum));
         if let Some(grant) = self.general.docker_api {
             grant.apply(spec);
         }
@@ -191,38 +191,38 @@ pub fn is_global(spec: &pb::ServiceSpec) -> bool {
 
 impl General {
     fn apply(&self, task: &mut pb::TaskSpec) {
-        put(&mut task.drain_timeout_ms, self.drain_timeout);
+        set_if_given(&mut task.drain_timeout_ms, self.drain_timeout);
         let container = task.container.get_or_insert_default();
-        put(&mut container.entrypoint, self.entrypoint.clone().map(|words| words.0));
-        put(&mut container.read_only, self.read_only);
-        put_text(&mut container.workdir, &self.workdir);
-        put_text(&mut container.user, &self.user);
-        put_text(&mut container.hostname, &self.hostname);
-        put_text(&mut container.stop_signal, &self.stop_signal);
-        put(&mut container.stop_grace_period_ms, self.stop_grace_period.map(Some));
+        set_if_given(&mut container.entrypoint, self.entrypoint.clone().map(|words| words.0));
+        set_if_given(&mut container.read_only, self.read_only);
+        set_or_clear_text(&mut container.workdir, &self.workdir);
+        set_or_clear_text(&mut container.user, &self.user);
+        set_or_clear_text(&mut container.hostname, &self.hostname);
+        set_or_clear_text(&mut container.stop_signal, &self.stop_signal);
+        set_if_given(&mut container.stop_grace_period_ms, self.stop_grace_period.map(Some));
     }
 }
 
 impl Resources {
     fn apply(&self, task: &mut pb::TaskSpec) {
         let limits = task.limits.get_or_insert_default();
-        put(&mut limits.cpu_nanos, self.limit_cpu);
-        put(&mut limits.memory_bytes, self.limit_memory);
+        set_if_given(&mut limits.cpu_nanos, self.limit_cpu);
+        set_if_given(&mut limits.memory_bytes, self.limit_memory);
         let reservations = task.reservations.get_or_insert_default();
-        put(&mut reservations.cpu_nanos, self.reserve_cpu);
-        put(&mut reservations.memory_bytes, self.reserve_memory);
+        set_if_given(&mut reservations.cpu_nanos, self.reserve_cpu);
+        set_if_given(&mut reservations.memory_bytes, self.reserve_memory);
     }
 }
 
 /// Overwrites `field` if the flag was given.
-fn put<T>(field: &mut T, flag_value: Option<T>) {
+fn set_if_given<T>(field: &mut T, flag_value: Option<T>) {
     if let Some(value) = flag_value {
         *field = value;
     }
 }
 
 /// Overwrites `field` if the flag was given. An empty string clears the field.
-fn put_text(field: &mut Option<String>, flag_value: &Option<String>) {
+fn set_or_clear_text(field: &mut Option<String>, flag_value: &Option<String>) {
     match flag_value.as_deref() {
         Some("") => *field = None,
         Some(text) => *field = Some(text.to_owned()),

@@ -16,7 +16,7 @@ use cluster_values::shell_words::{ShellWords, split_words};
 
 use super::converge::{self, ConvergenceGoal, WaitArgs};
 use super::dry_run::{self, DryRun, DryRunPlan};
-use super::options::{self, UpdateFlags, drop_unset};
+use super::options::{self, UpdateFlags, drop_empty_options};
 use super::registry::RegistryArgs;
 use super::rollout_action::{self, RolloutAction};
 use super::routing::{self, RouteLists};
@@ -40,7 +40,7 @@ pub struct ServiceUpdateArgs {
     service: String,
 
     #[command(flatten)]
-    change: Content,
+    content: Content,
 
     #[command(flatten)]
     lists: lists::Lists,
@@ -49,7 +49,7 @@ pub struct ServiceUpdateArgs {
     settings: ServiceSettingsArgs<UpdateFlags>,
 
     #[command(flatten)]
-    wishes: lists::WishLists,
+    placement: lists::WishLists,
 
     #[command(flatten)]
     routes: RouteLists,
@@ -58,7 +58,7 @@ pub struct ServiceUpdateArgs {
     pause_resume: PauseResumeArgs,
 
     #[command(flatten)]
-    expected: Expected,
+    expected_version: Expected,
 
     #[command(flatten)]
     registry: RegistryArgs,
@@ -126,20 +126,20 @@ pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Resul
     }
     let mut client = invocation.client()?;
     let service = converge::get_service(&mut client, &args.service).await?;
-    args.expected.check(&service)?;
+    args.expected_version.check(&service)?;
     let before = service.spec.clone().unwrap_or_default();
     let mut spec = before.clone();
     apply_args(&mut spec, args)?;
-    list_order::preserve(&mut spec, &before);
+    list_order::preserve_order(&mut spec, &before);
     let mut new_routing = service.routing.clone().unwrap_or_default();
     args.routes.apply(&mut new_routing.routes)?;
     new_routing.scaling = args.settings.scaling(new_routing.scaling)?;
-    let routing = routing::if_changed(service.routing.as_ref(), &new_routing);
+    let routing = routing::routing_if_changed(service.routing.as_ref(), &new_routing);
     check_role_constraint(Some(&before), &spec, &mut client).await?;
-    let file_data = read_file_data(&mut spec, &args.change, invocation)?;
+    let file_data = read_file_data(&mut spec, &args.content, invocation)?;
     // `--image` always counts as a change, because the same tag may now resolve to a different image.
     let is_noop =
-        args.change.image.is_none() && routing.is_none() && check::is_equivalent(&before, &spec);
+        args.content.image.is_none() && routing.is_none() && check::is_equivalent(&before, &spec);
     if is_noop && is_paused(&service) && !args.dry_run.dry_run {
         let line = "notice: the paused update was resumed; nothing else was changed";
         invocation.printer.message(line);
@@ -148,9 +148,9 @@ pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Resul
     }
     check::validate_updated_spec(&before, &spec)?;
     check::validate_routing(check::SpecVerb::Update, &spec, &new_routing)?;
-    warnings::warn(invocation, &warnings::unknown_placeholders(&before, &spec));
-    warnings::warn(invocation, &super::docker_socket::warnings(&before, &spec));
-    warnings::warn(
+    warnings::print_warnings(invocation, &warnings::unknown_placeholders(&before, &spec));
+    warnings::print_warnings(invocation, &super::docker_socket::warnings(&before, &spec));
+    warnings::print_warnings(
         invocation,
         &scale::empty_volumes::new_slot_warnings(&mut client, &before, &spec).await,
     );
@@ -162,7 +162,7 @@ pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Resul
         version: service.version,
         spec: Some(spec.clone()),
         remove_tasks: Vec::new(),
-        look_up_tag: args.change.image.is_some(),
+        look_up_tag: args.content.image.is_some(),
         keep_tag: args.registry.no_resolve_image,
         file_data,
         after: Vec::new(),
@@ -179,7 +179,7 @@ pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Resul
     }
     args.registry.send_credentials(&mut client, &spec, invocation).await?;
     let updated = client.update_service(request).await.map_err(explain_error)?;
-    invocation.printer.data(&service.id)?;
+    invocation.printer.print_line(&service.id)?;
     let goal =
         ConvergenceGoal::for_update(&service, updated.version).with_warnings(updated.warnings);
     converge::wait(invocation, &mut client, &goal.with_routes(&new_routing), &args.wait).await
@@ -234,12 +234,12 @@ fn apply_args(spec: &mut pb::ServiceSpec, args: &ServiceUpdateArgs) -> Result<()
     args.lists.apply(spec)?;
     let is_job = matches!(spec.mode(), Mode::ReplicatedJob | Mode::GlobalJob);
     let task = spec.task.get_or_insert_default();
-    args.wishes.apply(task)?;
-    if args.change.force {
+    args.placement.apply(task)?;
+    if args.content.force {
         task.force_update += 1;
     }
     let container = task.container.get_or_insert_default();
-    if args.change.force {
+    if args.content.force {
         // A new run of a job uses the current versions of its unpinned secrets and configs.
         if is_job && let Some(options) = &mut container.options {
             options
@@ -250,11 +250,11 @@ fn apply_args(spec: &mut pb::ServiceSpec, args: &ServiceUpdateArgs) -> Result<()
         }
     }
     args.settings.options.apply(container)?;
-    drop_unset(container);
-    if let Some(image) = &args.change.image {
+    drop_empty_options(container);
+    if let Some(image) = &args.content.image {
         container.image.clone_from(image);
     }
-    if let Some(words) = &args.change.args {
+    if let Some(words) = &args.content.args {
         container.args.clone_from(&words.0);
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Warnings about probable mistakes that do not make the command fail.
 
-use cluster_input::quote::{one_line, shortened};
+use cluster_input::quote::{one_line, truncate_with_ellipsis};
 use cluster_pb::types::v1 as pb;
 use cluster_values::environment::key_of;
 use cluster_values::template;
@@ -13,7 +13,7 @@ pub fn unknown_placeholders(before: &pb::ServiceSpec, spec: &pb::ServiceSpec) ->
     let new = environment(spec).iter().filter(|pair| !existing.contains(pair));
     let warnings = new.filter_map(|pair| {
         let problem = template::unknown_placeholder(pair)?;
-        let key = shortened(&one_line(key_of(pair)), 60);
+        let key = truncate_with_ellipsis(&one_line(key_of(pair)), 60);
         Some(format!("--env {key}: {problem}"))
     });
     warnings.collect()
@@ -27,8 +27,8 @@ fn environment(spec: &pb::ServiceSpec) -> &[String] {
 /// Flags of clusterctl that many other programs also have. They cause no warning.
 const COMMON_FLAGS: [&str; 1] = ["config"];
 
-/// Returns a warning if a flag of `A` directly follows the image. As with Docker, such a flag is passed to the
-/// container.
+/// Returns a warning if the first argument after the image is one of the command's own flags, which the clap type `A`
+/// defines. As with Docker, such a flag is passed to the container, which the user probably did not intend.
 pub fn flag_after_image<A: clap::Args>(arguments: &[String]) -> Option<String> {
     let flag = arguments.first()?.split('=').next()?;
     let name =
@@ -46,7 +46,7 @@ pub fn flag_after_image<A: clap::Args>(arguments: &[String]) -> Option<String> {
     })
 }
 
-pub fn warn(invocation: &mut Invocation, warnings: &[String]) {
+pub fn print_warnings(invocation: &mut Invocation, warnings: &[String]) {
     for warning in warnings {
         invocation.printer.message(&format!("warning: {warning}"));
     }

@@ -26,7 +26,7 @@ pub async fn build_images(stack: &mut Stack, invocation: &mut Invocation) -> Res
         let image = std::mem::take(&mut container.image);
         invocation.printer.message(&format!("building {image} for service {}", member.spec.name));
         let name = ImageBuilder::detect()?.build(&image, build)?;
-        let archive = source::open(Path::new(&name))?;
+        let archive = source::open_archive(Path::new(&name))?;
         let nodes = load_on_workers(invocation.client()?, archive, None, |_| {}).await?;
         if let Some(failed) = nodes.iter().find(|node| !node.error.is_empty()) {
             let message = format!("{}: loading image {name}", failed.node_name);

@@ -27,8 +27,8 @@ pub struct ClusterObjects {
     pub volumes: Vec<Volume>,
     pub secrets: Vec<StoredFile>,
     pub configs: Vec<StoredFile>,
-    pub machines: WorkerHosts,
-    shares: RouteConflictIndex,
+    pub worker_hosts: WorkerHosts,
+    route_index: RouteConflictIndex,
 }
 
 impl ClusterObjects {
@@ -46,8 +46,8 @@ impl ClusterObjects {
                 .volumes,
             secrets: files(client, FileKind::Secret).await?,
             configs: files(client, FileKind::Config).await?,
-            machines: WorkerHosts::from_nodes(client.all_nodes(stale).await?),
-            shares: RouteConflictIndex::default(),
+            worker_hosts: WorkerHosts::from_nodes(client.all_nodes(stale).await?),
+            route_index: RouteConflictIndex::default(),
         };
         cluster.volumes.sort_by(|a, b| a.name.cmp(&b.name));
         cluster.secrets.sort_by(|a, b| a.name.cmp(&b.name));
@@ -64,7 +64,8 @@ impl ClusterObjects {
 
     fn index_services(&mut self) {
         self.services.sort_by(|a, b| name_of(a).cmp(name_of(b)));
-        self.shares = RouteConflictIndex::new(self.services.iter().map(WebPortUsage::from_service));
+        self.route_index =
+            RouteConflictIndex::new(self.services.iter().map(WebPortUsage::from_deployed_service));
     }
 
     pub fn service(&self, name: &str) -> Option<&Service> {
@@ -77,8 +78,8 @@ impl ClusterObjects {
 
     /// Returns the services whose routes or web ports may conflict with the routes or web ports of `member`.
     pub fn possible_conflicts(&self, member: &StackService) -> impl Iterator<Item = &Service> {
-        self.shares
-            .candidates(WebPortUsage::from_member(member))
+        self.route_index
+            .candidates(WebPortUsage::from_stack_service(member))
             .into_iter()
             .map(|index| &self.services[index])
     }
@@ -87,7 +88,7 @@ impl ClusterObjects {
         self.services.iter().filter(move |service| stack_of(service) == Some(stack))
     }
 
-    pub fn file(&self, kind: FileKind, name: &str) -> Option<&StoredFile> {
+    pub fn secret_or_config(&self, kind: FileKind, name: &str) -> Option<&StoredFile> {
         let files = match kind {
             FileKind::Secret => &self.secrets,
             FileKind::Config => &self.configs,
@@ -101,7 +102,7 @@ impl ClusterObjects {
                 name == "default" || self.networks.iter().any(|network| network.name == name)
             }
             ExternalKind::Volume => self.volume(name).is_some(),
-            ExternalKind::File(kind) => self.file(kind, name).is_some(),
+            ExternalKind::File(kind) => self.secret_or_config(kind, name).is_some(),
         }
     }
 }
@@ -115,7 +116,7 @@ pub async fn changed_configs(
 ) -> Result<Vec<(i32, String)>, Error> {
     let mut changed = Vec::new();
     for file in stack.files.iter().filter(|file| file.kind == FileKind::Config) {
-        if cluster.file(file.kind, &file.name).is_none() {
+        if cluster.secret_or_config(file.kind, &file.name).is_none() {
             continue;
         }
         let request = ReadConfigRequest { name: file.name.clone(), version: 0 };
@@ -130,7 +131,7 @@ pub async fn changed_configs(
 /// detects a change.
 pub fn uncompared_secrets_notice(stack: &Stack, cluster: &ClusterObjects) -> Option<String> {
     let is_existing_secret = |file: &&StackFile| {
-        file.kind == FileKind::Secret && cluster.file(file.kind, &file.name).is_some()
+        file.kind == FileKind::Secret && cluster.secret_or_config(file.kind, &file.name).is_some()
     };
     let names: Vec<&str> =
         stack.files.iter().filter(is_existing_secret).map(|file| file.name.as_str()).collect();

@@ -92,7 +92,7 @@ fn host_dir_notice(stack: &Stack, cluster: &ClusterObjects) -> Option<String> {
             None => mount.make_source.then_some(mount.source.as_str()),
         })
     });
-    let dirs: BTreeSet<&str> = dirs.filter(|_| cluster.machines.count() > 1).collect();
+    let dirs: BTreeSet<&str> = dirs.filter(|_| cluster.worker_hosts.count() > 1).collect();
     let first = dirs.first()?;
     let list = dirs.iter().copied().collect::<Vec<_>>().join(", ");
     Some(format!(
@@ -249,20 +249,22 @@ fn reject_port_conflicts<'a>(
 /// notice instead if no node that runs tasks has that role.
 pub fn add_role_constraint(member: &mut StackService, cluster: &ClusterObjects) -> Option<String> {
     let is_manager = member.on_manager_nodes?;
-    // Any change reruns a job, so a job or finished service keeps the address constraints that 0.2.0 stored instead of
-    // the role.
+    // Release 0.2.0 stored the role as constraints on host addresses. A job or a finished service keeps these
+    // constraints, because any change of its spec would run it again.
     let finished = cluster
         .service(&member.spec.name)
         .filter(|existing| member.is_job() || has_finished(existing));
     let stored = finished.and_then(|service| service.spec.as_ref()?.task.as_ref());
-    let legacy = cluster.machines.address_constraints(is_manager).filter(|addresses| {
+    let legacy = cluster.worker_hosts.address_constraints(is_manager).filter(|addresses| {
         stored.is_some_and(|task| {
             let is_role_constraint = |constraint: &String| constraint.starts_with("node.role");
             addresses.iter().all(|constraint| task.constraints.contains(constraint))
                 && !task.constraints.iter().any(is_role_constraint)
         })
     });
-    match legacy.or_else(|| Some(vec![cluster.machines.role_constraint(is_manager)?.to_owned()])) {
+    match legacy
+        .or_else(|| Some(vec![cluster.worker_hosts.role_constraint(is_manager)?.to_owned()]))
+    {
         Some(constraints) => {
             member.spec.task.get_or_insert_default().constraints.extend(constraints);
             None
@@ -309,16 +311,18 @@ pub fn desired_spec(
         }
     }
     docker_socket::preserve_labels(&mut spec, spec_before);
-    list_order::preserve(&mut spec, spec_before);
-    list_order::preserve_networks(&mut spec, spec_before);
+    list_order::preserve_order(&mut spec, spec_before);
+    list_order::preserve_network_order(&mut spec, spec_before);
     keep_bookkeeping_labels(spec, spec_before)
 }
 
-/// Returns `spec` with the bookkeeping labels of `before`, if these labels are the only difference. Earlier releases
-/// did not write them, and a deploy of the same file must not update the services of such a release.
+/// Returns `spec` with the bookkeeping labels of `before`, if these labels are the only difference. Bookkeeping labels
+/// record Compose settings such as `depends_on`. Earlier releases did not write them, so deploying an unchanged file
+/// would otherwise update every service that such a release created.
 fn keep_bookkeeping_labels(spec: pb::ServiceSpec, before: &pb::ServiceSpec) -> pb::ServiceSpec {
     let mut keys = vec![DEPENDS_ON_LABEL, COMPOSE_RULES_LABEL];
-    // If this release has written the service, a different `expose` is a change by the user.
+    // Either label shows that a release with these labels wrote the service. A different `expose` is then a change by
+    // the user.
     if [COMPOSE_RULES_LABEL, EXPOSE_LABEL].iter().all(|key| !before.labels.contains_key(*key)) {
         keys.push(EXPOSE_LABEL);
     }
@@ -346,7 +350,7 @@ pub fn keeps_file_version<'a>(
     let files: BTreeMap<_, _> = stack.files.iter().map(|file| (key(file), file)).collect();
     move |file_use| {
         files.get(&(file_use.kind, file_use.name.clone())).is_none_or(|file| {
-            let stored = cluster.file(file.kind, &file.name);
+            let stored = cluster.secret_or_config(file.kind, &file.name);
             stored.and_then(|stored| stored.versions.last()) == Some(&file_use.version)
         })
     }

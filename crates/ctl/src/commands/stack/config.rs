@@ -36,17 +36,17 @@ pub struct StackConfigArgs {
 
 pub fn run(args: &StackConfigArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut project = args.files.load_project()?;
-    project.builds = args.build;
+    project.builds_images = args.build;
     let stack = project.to_stack_with_notices(invocation)?;
     validate_stack(&stack)?;
     if !args.quiet {
         invocation
             .printer
-            .raw(cluster_compose::emit(&project.resolved_document(&stack)).as_bytes())?;
+            .write_stdout(cluster_compose::emit(&project.resolved_document(&stack)).as_bytes())?;
     }
     if args.allow_missing {
-        warn_if_missing(&stack.missing, invocation);
+        warn_if_missing(&stack.missing_prerequisites, invocation);
         return Ok(());
     }
-    fail_if_missing(&stack.missing)
+    fail_if_missing(&stack.missing_prerequisites)
 }

@@ -76,16 +76,16 @@ pub struct StackDeployArgs {
 
 pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut project = args.files.load_project()?;
-    project.builds = args.build;
+    project.builds_images = args.build;
     // Report errors in the file before contacting a manager.
-    let missing = project.to_stack_offline()?.missing;
+    let missing = project.to_stack_without_cluster()?.missing_prerequisites;
     if !args.dry_run.dry_run {
         fail_if_missing(&missing)?;
     }
     let mut client = invocation.client()?;
     let mut cluster = ClusterObjects::read(&mut client, false).await?;
     crate::hosts::require_managers_of_0_3(&client, "`stack deploy`")?;
-    project.prunes = args.prune;
+    project.prunes_orphans = args.prune;
     project.set_cluster_objects(&cluster);
     project.check_writable_secrets(&mut client).await?;
     let mut stack = project.to_stack_with_notices(invocation)?;
@@ -94,7 +94,7 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
             invocation.printer.message(&format!("notice: {notice}"));
         }
     }
-    let updates = protection::take_updates(&mut stack, &cluster);
+    let updates = protection::take_volume_updates(&mut stack, &cluster);
     validate_against_cluster(&stack, &cluster)?;
     if !args.prune {
         reject_orphan_conflicts(&stack, &cluster)?;
@@ -105,20 +105,23 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
         uncompared_secrets_notice(&stack, &cluster)
             .iter()
             .for_each(|line| invocation.printer.message(line));
-        queue::report_waiting(&mut client, &stack.name, invocation).await?;
+        queue::warn_about_queued(&mut client, &stack.name, invocation).await?;
         let changed = changed_configs(&stack, &cluster, &mut client).await?;
         let changes = forecast::all_changes(&stack, &cluster, &changed, args.prune);
         let routes = routes::changes(&stack, &cluster, args.prune);
         let volumes = updates.iter().flat_map(|update| update.changes()).collect();
         let plan = dry_run::DryRunPlan { changes, routes, volumes };
         dry_run::show_plan(invocation, &mut client, &args.dry_run, plan).await?;
-        return fail_if_missing(&stack.missing);
+        return fail_if_missing(&stack.missing_prerequisites);
     }
-    // A Traefik service that is kept instead of being replaced by routes also needs its files.
-    fail_if_missing(&stack.missing)?;
-    dry_run::validate_changes(&mut client, forecast::without_removals(&stack, &cluster)).await?;
+    // Check again: with the cluster's objects known, the stack may keep a Traefik service that the first conversion
+    // replaced by routes, and that service needs its local files.
+    fail_if_missing(&stack.missing_prerequisites)?;
+    dry_run::validate_changes(&mut client, forecast::changes_without_removals(&stack, &cluster))
+        .await?;
     build::build_images(&mut stack, invocation).await?;
-    // The later deploy wins. A queued change of the earlier deploy may have been applied since the services were read.
+    // This deploy supersedes any earlier one, so cancel the changes that are still queued. One of them may have been
+    // applied since the services were read, so read the services again.
     let withdrawn = queue::withdraw_all(&mut client, &stack.name).await?;
     if !withdrawn.is_empty() {
         cluster.reload_services(&mut client).await?;
@@ -146,7 +149,7 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     let mut deploy = StackDeployment::new(args, &stack, cluster, versions, client)?;
     deploy.write_all(invocation).await?;
     deploy.finish(invocation).await?;
-    invocation.printer.data(&stack.name)
+    invocation.printer.print_line(&stack.name)
 }
 
 async fn create_networks(
@@ -186,13 +189,14 @@ async fn store_files(
 ) -> Result<BTreeMap<(i32, String), u32>, Error> {
     let mut versions = BTreeMap::new();
     for file in &stack.files {
-        let StoredFile { kind, name, content, template, location } = file.clone();
+        let StoredFile { kind, name, content, is_template: template, location } = file.clone();
         let (kind_name, kind_id) = (kind.name(), file_kind_number(kind));
         let add_context = |error: Error| Error {
             message: format!("{location}: {kind_name} {name}: {error}"),
             ..error
         };
-        let latest = cluster.file(kind, &name).and_then(|latest| latest.versions.last());
+        let latest =
+            cluster.secret_or_config(kind, &name).and_then(|latest| latest.versions.last());
         if latest.is_none() {
             let request = control::CreateFileRequest {
                 kind: kind_id,

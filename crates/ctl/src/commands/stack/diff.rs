@@ -59,21 +59,21 @@ struct ChangeView {
 
 pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut project = args.files.load_project()?;
-    warn_if_missing(&project.to_stack_offline()?.missing, invocation);
+    warn_if_missing(&project.to_stack_without_cluster()?.missing_prerequisites, invocation);
     let mut client = invocation.client()?;
     let cluster = ClusterObjects::read(&mut client, false).await?;
-    project.prunes = args.prune;
+    project.prunes_orphans = args.prune;
     project.set_cluster_objects(&cluster);
     project.check_writable_secrets(&mut client).await?;
     let mut stack = project.to_stack_with_notices(invocation)?;
     for member in &mut stack.services {
         add_role_constraint(member, &cluster);
     }
-    let updates = protection::take_updates(&mut stack, &cluster);
+    let updates = protection::take_volume_updates(&mut stack, &cluster);
     validate_against_cluster(&stack, &cluster)?;
     notices(&stack, &cluster).iter().for_each(|line| invocation.printer.message(line));
     protection::notices(&updates).iter().for_each(|line| invocation.printer.message(line));
-    queue::report_waiting(&mut client, &stack.name, invocation).await?;
+    queue::warn_about_queued(&mut client, &stack.name, invocation).await?;
     let mut changes = Vec::new();
     let mut record = |kind, name: &str, action, differences| {
         changes.push(ChangeView { kind, name: name.to_owned(), action, differences });
@@ -84,7 +84,7 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
         }
     }
     for file in &stack.files {
-        if cluster.file(file.kind, &file.name).is_none() {
+        if cluster.secret_or_config(file.kind, &file.name).is_none() {
             record(file.kind.name(), &file.name, "create", Vec::new());
         }
     }

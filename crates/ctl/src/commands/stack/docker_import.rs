@@ -43,10 +43,10 @@ impl ClusterView for ClusterObjects {
     }
 
     fn file(&self, kind: FileKind, name: &str) -> Option<&StoredFile> {
-        ClusterObjects::file(self, kind, name)
+        ClusterObjects::secret_or_config(self, kind, name)
     }
 
-    fn has(&self, kind: ExternalKind, name: &str) -> bool {
+    fn has_object(&self, kind: ExternalKind, name: &str) -> bool {
         ClusterObjects::contains(self, kind, name)
     }
 
@@ -58,23 +58,23 @@ impl ClusterView for ClusterObjects {
         project.set_cluster_objects(self);
         for volume in &self.volumes {
             if volume.spec.as_ref().is_some_and(|spec| spec.labels.contains_key(IMPORT_LABEL)) {
-                project.volumes.remove(&volume.name);
+                project.cluster_volumes.remove(&volume.name);
             }
         }
         let root = &project.loaded.root;
         let dir_volumes =
             project.with_context(|context| stack::writable_dir_volumes(root, context));
-        project.volumes.extend(dir_volumes);
+        project.cluster_volumes.extend(dir_volumes);
         project.to_stack()
     }
 
     async fn check_stack(&self, client: &mut Client, stack: &mut Stack) -> Result<(), Error> {
-        fail_if_missing(&stack.missing)?;
+        fail_if_missing(&stack.missing_prerequisites)?;
         for member in &mut stack.services {
             add_role_constraint(member, self);
         }
         validate_against_cluster(stack, self)?;
-        dry_run::validate_changes(client, forecast::without_removals(stack, self)).await
+        dry_run::validate_changes(client, forecast::changes_without_removals(stack, self)).await
     }
 }
 

@@ -8,7 +8,7 @@ use cluster_client::{Client, Error};
 use cluster_compose::stack::{self, Stack, StackContext, StackNotice};
 use cluster_compose::{
     ComposeError, ComposeSource, LoadContext, LoadedProject, SourceLocation, UnsetVariable,
-    YamlNode, keep_services, load, read_env_file,
+    YamlNode, load, read_env_file, retain_enabled_services,
 };
 use cluster_model::ClusterVersion;
 use cluster_model::validate;
@@ -52,14 +52,14 @@ pub struct ComposeProject {
     variables: BTreeMap<String, String>,
     profiles: Vec<String>,
     /// Whether images with a `build` section are built (`--build`).
-    pub builds: bool,
+    pub builds_images: bool,
     /// Whether services that the file no longer defines are removed (`--prune`).
-    pub prunes: bool,
+    pub prunes_orphans: bool,
     /// False if a manager is known to run a release without writable secrets.
     allows_writable_secrets: bool,
     /// Names of the volumes in the cluster. Empty until the cluster has been queried.
-    pub volumes: BTreeSet<String>,
-    services: Vec<Service>,
+    pub cluster_volumes: BTreeSet<String>,
+    cluster_services: Vec<Service>,
 }
 
 impl ComposeFileArgs {
@@ -93,8 +93,9 @@ impl ComposeFileArgs {
             sources.push(ComposeSource { name, text });
         }
         let read_file = |path: &str| read_path(&dir.join(path));
-        let loaded = load(&sources, &LoadContext { variables: &lookup, read_file: &read_file })
-            .map_err(usage_error)?;
+        let loaded =
+            load(&sources, &LoadContext { lookup_variable: &lookup, read_file: &read_file })
+                .map_err(usage_error)?;
         let name_in_file = loaded.root.map().and_then(|root| root.text("name")).map(str::to_owned);
         let name = self.stack.clone().or_else(|| lookup(PROJECT_NAME_VAR)).or(name_in_file);
         let name = name.map_or_else(|| name_from_dir(&dir), Ok)?;
@@ -105,17 +106,19 @@ impl ComposeFileArgs {
                 .hint("use up to 61 letters, digits and inner `-`, `_` or `.`, such as shop"));
         }
         // The file may refer to its own project name, which is only known after the file was read once.
-        let is_used = loaded.unset.iter().any(|unset| unset.name == PROJECT_NAME_VAR);
+        let is_used = loaded.unset_variables.iter().any(|unset| unset.name == PROJECT_NAME_VAR);
         let loaded = if is_used {
             variables.insert(PROJECT_NAME_VAR.to_owned(), name.clone());
             let lookup = |name: &str| lookup_variable(&variables, name);
-            load(&sources, &LoadContext { variables: &lookup, read_file: &read_file })
+            load(&sources, &LoadContext { lookup_variable: &lookup, read_file: &read_file })
                 .map_err(usage_error)?
         } else {
             loaded
         };
-        let loaded =
-            LoadedProject { unset: unset.into_iter().chain(loaded.unset).collect(), ..loaded };
+        let loaded = LoadedProject {
+            unset_variables: unset.into_iter().chain(loaded.unset_variables).collect(),
+            ..loaded
+        };
         let lookup = |name: &str| lookup_variable(&variables, name);
         let profiles = match self.profile.as_slice() {
             // As in Compose, if no profile is selected, services with the profile '' are enabled.
@@ -131,11 +134,11 @@ impl ComposeFileArgs {
             dir,
             variables,
             profiles,
-            builds: false,
-            prunes: false,
+            builds_images: false,
+            prunes_orphans: false,
             allows_writable_secrets: true,
-            volumes: BTreeSet::new(),
-            services: Vec::new(),
+            cluster_volumes: BTreeSet::new(),
+            cluster_services: Vec::new(),
         })
     }
 
@@ -176,7 +179,7 @@ impl ComposeFileArgs {
                     .map_err(|(line, problem)| Error::usage(format!("{path}:{line}: {problem}")))?
             };
             let location = |line| SourceLocation { file: path.to_string().into(), line };
-            let names = parsed.unset.into_iter();
+            let names = parsed.unset_variables.into_iter();
             let dollar = UnsetVariable::ENV_FILE_HINT;
             unset.extend(names.map(|(line, name)| UnsetVariable {
                 name,
@@ -195,7 +198,7 @@ impl ComposeProject {
     /// without a value are filled in from the variables.
     pub fn resolved_document(&self, stack: &Stack) -> YamlNode {
         let mut root = self.loaded.root.clone();
-        keep_services(&mut root, |key| stack.has_service(key));
+        retain_enabled_services(&mut root, |key| stack.has_service(key));
         let name = root.with_text(&self.name);
         if let Some(map) = root.map_mut() {
             map.insert_first("name", name);
@@ -220,13 +223,14 @@ impl ComposeProject {
         self.with_context(|context| stack::read(&self.loaded.root, context)).map_err(usage_error)
     }
 
-    /// Like [`Self::to_stack`], but for use before the cluster was queried. It assumes that the volumes for writable
-    /// directories exist, because the cluster may have the volume of a directory that is too large to upload.
-    pub fn to_stack_offline(&self) -> Result<Stack, Error> {
+    /// Like [`Self::to_stack`], but for use before the cluster was queried. A writable bind-mounted directory becomes a
+    /// volume, and is uploaded only if that volume does not exist yet. This function assumes that all such volumes
+    /// exist, so that it does not reject a large directory that needs no upload.
+    pub fn to_stack_without_cluster(&self) -> Result<Stack, Error> {
         let root = &self.loaded.root;
         let result = self.with_context(|context| {
             let volumes = &stack::writable_dir_volumes(root, context);
-            stack::read(root, &StackContext { volumes, ..*context })
+            stack::read(root, &StackContext { existing_volumes: volumes, ..*context })
         });
         result.map_err(usage_error)
     }
@@ -236,12 +240,12 @@ impl ComposeProject {
         let context = StackContext {
             name: &self.name,
             dir: &self.dir,
-            variables: &variables,
+            lookup_variable: &variables,
             profiles: &self.profiles,
-            builds: self.builds,
-            volumes: &self.volumes,
-            services: &self.services,
-            prunes: self.prunes,
+            builds_images: self.builds_images,
+            existing_volumes: &self.cluster_volumes,
+            deployed_services: &self.cluster_services,
+            prunes_services: self.prunes_orphans,
             allows_writable_secrets: self.allows_writable_secrets,
         };
         read(&context)
@@ -249,17 +253,17 @@ impl ComposeProject {
 
     /// Records the cluster's volumes and services, which later conversions to a stack take into account.
     pub fn set_cluster_objects(&mut self, cluster: &ClusterObjects) {
-        self.volumes = cluster.volumes.iter().map(|volume| volume.name.clone()).collect();
-        self.services.clone_from(&cluster.services);
+        self.cluster_volumes = cluster.volumes.iter().map(|volume| volume.name.clone()).collect();
+        self.cluster_services.clone_from(&cluster.services);
     }
 
-    /// Checks whether all managers accept writable secrets, if the stack has any. Otherwise private files stay configs, so
-    /// that the stack can also be deployed during an upgrade.
+    /// If the stack has writable secrets, checks whether all managers support them. If one does not, these files are
+    /// stored as configs instead, so that the stack can also be deployed during an upgrade.
     pub async fn check_writable_secrets(&mut self, client: &mut Client) -> Result<(), Error> {
-        // A deployed writable secret proves that they are accepted, and must not turn into a config that users can
-        // read.
+        // If a deployed service already has a writable secret, the managers support them. Skip the check then, so that
+        // the secret never becomes a config, which users can read.
         let is_in_use =
-            self.services.iter().flat_map(|service| &service.spec).any(has_writable_secret);
+            self.cluster_services.iter().flat_map(|service| &service.spec).any(has_writable_secret);
         if !is_in_use
             && self.to_stack()?.services.iter().any(|service| has_writable_secret(&service.spec))
         {
@@ -271,7 +275,7 @@ impl ComposeProject {
 
     /// Like [`Self::to_stack`], but also prints a warning or notice for each deviation from the file.
     pub fn to_stack_with_notices(&self, invocation: &mut Invocation) -> Result<Stack, Error> {
-        let unset = self.loaded.unset.iter();
+        let unset = self.loaded.unset_variables.iter();
         let unset: Vec<String> =
             unset.map(|unset| format!("{}: {}", unset.location, unset.message())).collect();
         for line in &unset {
@@ -297,12 +301,14 @@ fn has_writable_secret(spec: &ServiceSpec) -> bool {
     files.any(|file_use| file_use.writable && file_use.kind() == FileKind::Secret)
 }
 
-/// Returns whether some manager is known to run a release before 0.4.0. A new leader does not know the version of a
-/// manager that is down, but it knows the command set. Older managers report only versions.
+/// Returns whether some manager is known to run a release before 0.4.0. Two sources are needed. The common command set
+/// (the feature version that all managers support) also covers a manager that is down, whose release a new leader does
+/// not know. Older managers do not report the command set, only each manager's release.
 fn has_manager_before_0_4(response: &ListManagersResponse) -> bool {
     let is_older =
         |version: &str| ["0.1.", "0.2.", "0.3."].iter().any(|release| version.starts_with(release));
-    // A leader reports 0 for a few seconds after it finds that a manager has not yet responded.
+    // The range excludes 0, which means unknown: a leader reports it for a few seconds while a manager has not
+    // responded yet.
     (ClusterVersion::V0_2..ClusterVersion::V0_4).contains(&response.common_command_set.into())
         || response.managers.iter().any(|manager| is_older(&manager.version))
 }

@@ -18,7 +18,7 @@ use super::routes::conflicts_with;
 use crate::commands::service::{check, routing};
 
 /// Returns the changes of a deploy that neither remove nor replace a service, for validation.
-pub fn without_removals(stack: &Stack, cluster: &ClusterObjects) -> Vec<Change> {
+pub fn changes_without_removals(stack: &Stack, cluster: &ClusterObjects) -> Vec<Change> {
     plan(stack, cluster, &[], None)
 }
 
@@ -27,14 +27,15 @@ pub fn without_removals(stack: &Stack, cluster: &ClusterObjects) -> Vec<Change> 
 pub fn all_changes(
     stack: &Stack,
     cluster: &ClusterObjects,
-    changed: &[(i32, String)],
+    changed_configs: &[(i32, String)],
     prunes: bool,
 ) -> Vec<Change> {
-    let removals = orphaned_services(stack, cluster).filter(|_| prunes).map(removal).collect();
-    plan(stack, cluster, changed, Some(removals))
+    let removals =
+        orphaned_services(stack, cluster).filter(|_| prunes).map(removal_change).collect();
+    plan(stack, cluster, changed_configs, Some(removals))
 }
 
-fn removal(service: &pb::Service) -> Change {
+fn removal_change(service: &pb::Service) -> Change {
     let (service, version) = (service.id.clone(), Some(service.version));
     Change::Remove(control::RemoveServiceRequest { service, version })
 }
@@ -44,10 +45,10 @@ fn removal(service: &pb::Service) -> Change {
 fn plan(
     stack: &Stack,
     cluster: &ClusterObjects,
-    changed: &[(i32, String)],
+    changed_configs: &[(i32, String)],
     removals: Option<Vec<Change>>,
 ) -> Vec<Change> {
-    let changed = BTreeSet::from_iter(changed.iter().cloned());
+    let changed_configs = BTreeSet::from_iter(changed_configs.iter().cloned());
     let removes = removals.is_some();
     let mut changes = removals.unwrap_or_default();
     // A forecast cannot simulate a route handover, so services that take over a route or port come last and are planned
@@ -64,7 +65,7 @@ fn plan(
         let existing = cluster.service(&member.spec.name);
         let new_routing =
             if takes_over(member) { pb::Routing::default() } else { member.routing.clone() };
-        let routing = routing::if_changed(
+        let routing = routing::routing_if_changed(
             existing.and_then(|service| service.routing.as_ref()),
             &new_routing,
         );
@@ -72,8 +73,9 @@ fn plan(
         let before = existing.and_then(|service| service.spec.as_ref());
         let task = spec.task.get_or_insert_default();
         let files = task.container.iter().flat_map(|container| &container.options);
-        let has_new_version =
-            |file_use: &pb::FileUse| changed.contains(&(file_use.kind, file_use.name.clone()));
+        let has_new_version = |file_use: &pb::FileUse| {
+            changed_configs.contains(&(file_use.kind, file_use.name.clone()))
+        };
         if before.is_some() && files.flat_map(|options| &options.files).any(has_new_version) {
             task.force_update += 1;
         }
@@ -93,12 +95,14 @@ fn plan(
             pb::FileKind::Config => FileKind::Config,
             _ => FileKind::Secret,
         };
-        options.files.retain(|file_use| cluster.file(kind(file_use), &file_use.name).is_some());
-        changes.extend(recreated.map(removal));
+        options
+            .files
+            .retain(|file_use| cluster.secret_or_config(kind(file_use), &file_use.name).is_some());
+        changes.extend(recreated.map(removal_change));
         changes.push(match existing.filter(|_| recreated.is_none()) {
             None => Change::Create(control::CreateServiceRequest {
                 spec: Some(spec),
-                routing: routing::if_changed(None, &new_routing),
+                routing: routing::routing_if_changed(None, &new_routing),
                 keep_tag: true,
                 ..Default::default()
             }),

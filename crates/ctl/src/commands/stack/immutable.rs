@@ -37,7 +37,7 @@ pub fn reject_conflicts(stack: &Stack, cluster: &ClusterObjects) -> Result<(), E
     }
     reject_volume_conflicts(stack, cluster)?;
     for file in &stack.files {
-        let Some(existing) = cluster.file(file.kind, &file.name) else { continue };
+        let Some(existing) = cluster.secret_or_config(file.kind, &file.name) else { continue };
         let (location, kind, name) = (&file.location, file.kind.name(), &file.name);
         if !belongs_to(&stack.name, &existing.labels) {
             let message = format!(
@@ -47,7 +47,7 @@ pub fn reject_conflicts(stack: &Stack, cluster: &ClusterObjects) -> Result<(), E
                 "`external: true` uses it as it is; else give the {kind} another name"
             )));
         }
-        if existing.template != file.template {
+        if existing.template != file.is_template {
             let message = format!(
                 "{location}: {kind} `{name}` is there already, with another `template_driver`, which cannot be changed"
             );
@@ -108,7 +108,8 @@ fn describe_conflict(existing: &VolumeSpec, desired: &VolumeSpec) -> Option<(Str
         };
         return Some((extra_options(existing, desired), extra_options(desired, existing)));
     }
-    // Volumes can grow, so the file may still contain their smaller initial size.
+    // A size in the file that is smaller than the volume's is no conflict, because the volume may have been enlarged
+    // since it was created.
     if desired.size_bytes > existing.size_bytes
         || desired.size_bytes > 0 && existing.size_bytes == 0
     {
@@ -194,7 +195,7 @@ pub fn recreate_notices(stack: &Stack, cluster: &ClusterObjects) -> Vec<String> 
                     _ => "gets another mode".to_owned(),
                 };
             let downtime = if was_job { "" } else { ", and away meanwhile" };
-            let data_note = volume_left_behind(existing, member, cluster).map(|volume| {
+            let data_note = volume_with_stranded_data(existing, member, cluster).map(|volume| {
                 format!(". It begins without the data of volume {volume}, which stays")
             });
             format!(
@@ -209,7 +210,7 @@ pub fn recreate_notices(stack: &Stack, cluster: &ClusterObjects) -> Vec<String> 
 
 /// Returns a volume whose data the recreated service will not find. A global service has one part per node, while other
 /// services have one part per slot.
-fn volume_left_behind<'a>(
+fn volume_with_stranded_data<'a>(
     existing: &pb::Service,
     member: &StackService,
     cluster: &'a ClusterObjects,

@@ -33,13 +33,13 @@ pub struct VolumeChange {
 
 /// Removes the protection settings of existing volumes from the mounts and returns them as updates, because the spec in
 /// a mount only applies to a new volume.
-pub fn take_updates(stack: &mut Stack, cluster: &ClusterObjects) -> Vec<VolumeUpdate> {
+pub fn take_volume_updates(stack: &mut Stack, cluster: &ClusterObjects) -> Vec<VolumeUpdate> {
     let mut updates: Vec<VolumeUpdate> = Vec::new();
     let tasks = stack.services.iter_mut().filter_map(|member| member.spec.task.as_mut());
     let containers = tasks.filter_map(|task| task.container.as_mut());
     for mount in containers.flat_map(|container| &mut container.mounts) {
         let existing = cluster.volume(&mount.source).filter(|existing| !existing.plain);
-        let change = stack.protection.get(&mount.source);
+        let change = stack.volume_protection.get(&mount.source);
         let (Some(existing), Some(change), Some(mount_spec)) =
             (existing, change, &mut mount.volume)
         else {
@@ -91,8 +91,8 @@ pub fn notices(updates: &[VolumeUpdate]) -> Vec<String> {
     lines.map(|line| format!("notice: {line}")).collect()
 }
 
-/// Applies the updates and waits for conversions. This runs before the services are written, so that a service update
-/// in the same deploy already gets its snapshot.
+/// Applies the updates, and waits until plain directories have been converted to btrfs. This runs before the services
+/// are written, so that a volume is already snapshotted when the same deploy updates its service.
 pub async fn apply(
     updates: &[VolumeUpdate],
     wait_args: &WaitArgs,

@@ -31,7 +31,7 @@ pub async fn cancel(args: &StackCancelArgs, invocation: &mut Invocation) -> Resu
     for queued in withdrawn {
         invocation.printer.message(&describe_skipped(&queued.service, !queued.creates));
     }
-    invocation.printer.data(&args.stack)
+    invocation.printer.print_line(&args.stack)
 }
 
 pub async fn list_for_stack(
@@ -87,14 +87,14 @@ pub fn describe_condition(condition: Condition) -> &'static str {
 }
 
 /// Prints a notice for each queued change, to complement a listing that shows only existing services.
-pub fn report(queue: &[QueuedChange], invocation: &mut Invocation) {
+pub fn print_notices(queue: &[QueuedChange], invocation: &mut Invocation) {
     for queued in queue {
         invocation.printer.message(&format!("notice: {}", describe(queued)));
     }
 }
 
 /// Warns about waiting changes, because they will alter the cluster state that a diff or dry run compares against.
-pub async fn report_waiting(
+pub async fn warn_about_queued(
     client: &mut Client,
     stack: &str,
     invocation: &mut Invocation,

@@ -37,7 +37,7 @@ pub async fn run(args: &StackRmArgs, invocation: &mut Invocation) -> Result<(), 
             );
             invocation.printer.message(&line);
         }
-        invocation.printer.data(stack)
+        invocation.printer.print_line(stack)
     })
     .await
 }
@@ -87,7 +87,8 @@ async fn remove_network(
     cluster: &ClusterObjects,
     client: &mut Client,
 ) -> Result<(), Error> {
-    // An already removed service is not listed, but its tasks may still be stopping, so it does not count as foreign.
+    // Retrying is pointless if a service outside the stack uses the network. A service that is no longer listed does
+    // not count: it was removed, and its tasks are only stopping.
     let is_foreign = |name: &String| {
         cluster.service(name).is_some_and(|service| stack_of(service) != Some(stack))
     };

@@ -1,4 +1,4 @@
-//! An index of the routes and web ports of services.
+//! An index of the routes and web ports (published ports 80 and 443) of services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,15 +9,15 @@ use cluster_compose::stack::WebPortUsage;
 #[derive(Default)]
 pub struct RouteConflictIndex {
     by_host: BTreeMap<String, Vec<usize>>,
-    with_port: Vec<usize>,
+    web_port_owners: Vec<usize>,
 }
 
 impl RouteConflictIndex {
-    pub fn new<'a>(shares: impl Iterator<Item = WebPortUsage<'a>>) -> Self {
+    pub fn new<'a>(usages: impl Iterator<Item = WebPortUsage<'a>>) -> Self {
         let mut index = Self::default();
-        for (position, share) in shares.enumerate() {
-            index.with_port.extend(share.port.map(|_| position));
-            for route in share.routes {
+        for (position, usage) in usages.enumerate() {
+            index.web_port_owners.extend(usage.published_port.map(|_| position));
+            for route in usage.routes {
                 index.by_host.entry(route.host.clone()).or_default().push(position);
             }
         }
@@ -26,12 +26,12 @@ impl RouteConflictIndex {
 
     /// Returns the positions in the indexed list that may conflict with `desired`.
     pub fn candidates(&self, desired: WebPortUsage<'_>) -> BTreeSet<usize> {
-        let routed: Vec<_> = match desired.port {
+        let routed: Vec<_> = match desired.published_port {
             Some(_) => self.by_host.values().collect(),
             None => {
                 desired.routes.iter().filter_map(|route| self.by_host.get(&route.host)).collect()
             }
         };
-        routed.into_iter().flatten().chain(&self.with_port).copied().collect()
+        routed.into_iter().flatten().chain(&self.web_port_owners).copied().collect()
     }
 }

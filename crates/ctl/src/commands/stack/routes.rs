@@ -13,14 +13,16 @@ use crate::commands::service::routing::{self, RoutingChange};
 
 /// Rejects routes and ports that conflict between services of the file.
 pub fn validate_stack(stack: &Stack) -> Result<(), StackValidationError> {
-    let index = RouteConflictIndex::new(stack.services.iter().map(WebPortUsage::from_member));
+    let index =
+        RouteConflictIndex::new(stack.services.iter().map(WebPortUsage::from_stack_service));
     for member in &stack.services {
         // Each conflict is reported for the service that has the route. A route may also conflict with its own
         // service's port.
-        let desired = WebPortUsage { port: None, ..WebPortUsage::from_member(member) };
+        let desired =
+            WebPortUsage { published_port: None, ..WebPortUsage::from_stack_service(member) };
         let others = index.candidates(desired).into_iter().map(|position| {
             let other = &stack.services[position];
-            let held = WebPortUsage::from_member(other);
+            let held = WebPortUsage::from_stack_service(other);
             let routes = if other.key == member.key { &[] } else { held.routes };
             (other.spec.name.as_str(), WebPortUsage { routes, ..held })
         });
@@ -57,10 +59,10 @@ fn reject_conflicts_with<'a>(
     hint: &str,
 ) -> Result<(), Error> {
     let others: Vec<_> =
-        others.map(|other| (name_of(other), WebPortUsage::from_service(other))).collect();
-    let index = RouteConflictIndex::new(others.iter().map(|(_, share)| *share));
+        others.map(|other| (name_of(other), WebPortUsage::from_deployed_service(other))).collect();
+    let index = RouteConflictIndex::new(others.iter().map(|(_, usage)| *usage));
     for member in &stack.services {
-        let desired = WebPortUsage::from_member(member);
+        let desired = WebPortUsage::from_stack_service(member);
         reject_first_conflict(
             member,
             desired,
@@ -88,8 +90,8 @@ fn reject_first_conflict<'a>(
 pub fn conflicts_with(owner: &pb::Service, member: &StackService) -> bool {
     let name = name_of(owner);
     name != member.spec.name
-        && WebPortUsage::from_member(member)
-            .conflict_with(WebPortUsage::from_service(owner), name)
+        && WebPortUsage::from_stack_service(member)
+            .conflict_with(WebPortUsage::from_deployed_service(owner), name)
             .is_some()
 }
 
@@ -98,7 +100,7 @@ pub fn without_conflicts(
     owner: &pb::Service,
     member: &StackService,
 ) -> (pb::ServiceSpec, pb::Routing) {
-    let desired = WebPortUsage::from_member(member);
+    let desired = WebPortUsage::from_stack_service(member);
     let mut spec = owner.spec.clone().unwrap_or_default();
     if !desired.routes.is_empty() {
         spec.ports.retain(|port| !is_web_port(port));
@@ -107,7 +109,7 @@ pub fn without_conflicts(
     let mut routing = owner.routing.clone().unwrap_or_default();
     let is_conflicting =
         |held: &pb::Route| desired.routes.iter().any(|route| routes_conflict(held, route));
-    routing.routes.retain(|held| desired.port.is_none() && !is_conflicting(held));
+    routing.routes.retain(|held| desired.published_port.is_none() && !is_conflicting(held));
     if routing.routes.iter().all(|route| !route.redirect.is_empty()) {
         routing.scaling = None;
     }

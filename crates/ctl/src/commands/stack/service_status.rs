@@ -9,28 +9,28 @@ use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
 use cluster_wire::states::{DesiredState, HasState, JobOutcome, ObservedState, RolloutState};
 
-use super::show::is_complete;
+use super::show::has_converged;
 
 /// A restarted task is considered unstable until it has been running for this long.
 const STABLE_AFTER_MS: u64 = 60_000;
 
-pub fn has_failed(service: &pb::Service) -> bool {
+pub fn is_failed_job(service: &pb::Service) -> bool {
     service.run.as_ref().is_some_and(|run| run.is_any(&[JobOutcome::Failed, JobOutcome::TimedOut]))
 }
 
 /// Returns whether all tasks of the service have completed, although the service is not a job.
 pub fn has_finished(service: &pb::Service) -> bool {
-    service.run.is_none() && service.running == 0 && service.completed > 0 && is_complete(service)
+    service.run.is_none() && service.running == 0 && service.completed > 0 && has_converged(service)
 }
 
 /// Returns whether the last update was paused after a failure. It may succeed if it is resumed.
-pub fn is_paused(service: &pb::Service) -> bool {
+pub fn is_paused_by_failure(service: &pb::Service) -> bool {
     service.rollout.as_ref().is_some_and(|rollout| rollout.is(RolloutState::Paused))
 }
 
 /// Returns whether the service has converged and none of its tasks is unhealthy or recently restarted.
 pub async fn is_stable(client: &mut Client, service: &pb::Service) -> Result<bool, Error> {
-    if !is_complete(service)
+    if !has_converged(service)
         || service.rollout.as_ref().is_some_and(cluster_wire::states::is_paused)
     {
         return Ok(false);

@@ -74,7 +74,7 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
     // Each item is a stack's name and three flags: whether it counts as a service, as running, and as queued.
     let existing = services
         .iter()
-        .filter_map(|service| Some((stack_of(service)?, true, is_complete(service), false)));
+        .filter_map(|service| Some((stack_of(service)?, true, has_converged(service), false)));
     let pending = queue.iter().map(|queued| (&*queued.stack, queued.creates, false, true));
     let mut stacks: BTreeMap<&str, StackView> = BTreeMap::new();
     for (name, is_service, is_running, is_queued) in existing.chain(pending) {
@@ -88,7 +88,7 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
     apply_filters(&mut rows, &args.docker.filter, FILTER_KEYS)?;
     let printer = &mut invocation.printer;
     if args.show.quiet {
-        return rows.iter().try_for_each(|row| printer.data(&row.name));
+        return rows.iter().try_for_each(|row| printer.print_line(&row.name));
     }
     if args.show.output == OutputFormat::Json {
         return printer.json(&rows);
@@ -105,7 +105,8 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
     printer.formatted_table(&table, args.docker.format.as_ref())
 }
 
-pub fn is_complete(service: &Service) -> bool {
+/// Returns whether a job has succeeded, or a service has all its desired tasks and none of them is outdated.
+pub fn has_converged(service: &Service) -> bool {
     match &service.run {
         Some(run) => run.is(JobOutcome::Succeeded),
         None => service.running + service.completed >= service.desired && service.outdated == 0,
@@ -122,21 +123,23 @@ async fn list_stack_services(
     let mut services = client.all_services(stale).await?;
     services.retain(|service| stack_of(service) == Some(stack));
     let queue = queue::list_for_stack(&mut client, stack, stale).await?;
-    queue::report(&queue, invocation);
+    queue::print_notices(&queue, invocation);
     if services.is_empty() && queue.is_empty() { Err(stack_not_found(stack)) } else { Ok(services) }
 }
 
 pub async fn services(args: &StackServicesArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let services = list_stack_services(&args.stack, args.list.show.stale, invocation).await?;
+    let services =
+        list_stack_services(&args.stack, args.list.output_args.stale, invocation).await?;
     args.list.print(services, invocation)
 }
 
 pub async fn ps(args: &StackPsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let services = list_stack_services(&args.stack, args.list.show.stale, invocation).await?;
+    let services =
+        list_stack_services(&args.stack, args.list.output_args.stale, invocation).await?;
     let mut client = invocation.client()?;
     let mut rows = Vec::new();
     for service in services {
-        let tasks = client.all_tasks(&service.id, "", args.list.show.stale).await?;
+        let tasks = client.all_tasks(&service.id, "", args.list.output_args.stale).await?;
         rows.extend(sort_tasks(tasks));
     }
     args.list.print(rows, invocation)
@@ -207,7 +210,7 @@ pub async fn inspect(args: &StackInspectArgs, invocation: &mut Invocation) -> Re
     if args.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
-    queue::report(&queue, invocation);
+    queue::print_notices(&queue, invocation);
     let printer = &mut invocation.printer;
     let service = |row: &ServiceView| {
         let ports = ls::format_endpoints(row);
@@ -225,5 +228,5 @@ pub async fn inspect(args: &StackInspectArgs, invocation: &mut Invocation) -> Re
         ("secrets", list(&view.secrets)),
         ("configs", list(&view.configs)),
     ]);
-    printer.raw(text.as_bytes())
+    printer.write_stdout(text.as_bytes())
 }

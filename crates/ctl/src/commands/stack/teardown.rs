@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error};
-use cluster_compose::stack::{DEPENDS_ON_LABEL, stop_groups};
+use cluster_compose::stack::{DEPENDS_ON_LABEL, group_by_stop_order};
 use cluster_pb::control::v1::RemoveServiceRequest;
 use cluster_pb::types::v1 as pb;
 use cluster_wire::states::{HasState, NodeState, is_terminal};
@@ -26,7 +26,7 @@ pub async fn remove_services(
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let groups = stop_groups(services, name_of, depends_on);
+    let groups = group_by_stop_order(services, name_of, depends_on);
     for (index, group) in groups.iter().enumerate() {
         for service in group {
             let request = RemoveServiceRequest { service: service.id.clone(), version: None };

@@ -15,7 +15,7 @@ const MAX_FILTER_LEN: usize = 64;
 
 /// The sort order and filter that the user has selected.
 pub struct ViewOptions {
-    pub order: SortColumn,
+    pub sort_column: SortColumn,
     pub filter: String,
     /// Whether key presses edit the filter.
     is_editing_filter: bool,
@@ -23,7 +23,7 @@ pub struct ViewOptions {
 
 impl ViewOptions {
     pub fn new(order: SortColumn) -> Self {
-        Self { order, filter: String::new(), is_editing_filter: false }
+        Self { sort_column: order, filter: String::new(), is_editing_filter: false }
     }
 
     /// Handles the bytes of one read from the terminal. Returns `Break` with the command's result if the user quits.
@@ -45,11 +45,11 @@ impl ViewOptions {
                 _ if self.is_editing_filter => self.edit_filter(key),
                 b'q' => return ControlFlow::Break(Ok(())),
                 b'/' => self.is_editing_filter = true,
-                b'c' => self.order = SortColumn::Cpu,
-                b'm' => self.order = SortColumn::Memory,
-                b'n' => self.order = SortColumn::Network,
-                b'd' => self.order = SortColumn::Disk,
-                b'a' => self.order = SortColumn::Name,
+                b'c' => self.sort_column = SortColumn::Cpu,
+                b'm' => self.sort_column = SortColumn::Memory,
+                b'n' => self.sort_column = SortColumn::Network,
+                b'd' => self.sort_column = SortColumn::Disk,
+                b'a' => self.sort_column = SortColumn::Name,
                 _ => {}
             }
         }
@@ -70,7 +70,7 @@ impl ViewOptions {
         if self.is_editing_filter {
             return format!("filter: {}_   Enter keeps it, Esc drops it", self.filter);
         }
-        let order = self.order.to_possible_value().map(|value| value.get_name().to_owned());
+        let order = self.sort_column.to_possible_value().map(|value| value.get_name().to_owned());
         let filter = if self.filter.is_empty() { "filter" } else { &self.filter };
         let keys = "c cpu  m memory  n network  d disk  a name";
         format!("by {}   {keys}  / {filter}  q quit", order.unwrap_or_default())

@@ -139,13 +139,13 @@ impl UsageRow {
     }
 
     fn cells(&self) -> Vec<String> {
-        let (second, last) = match self {
+        let (second_cell, last_cell) = match self {
             UsageRow::Service { view, oom_kills } => (
                 format!("{}/{}", view.running, view.desired),
-                failures(&view.last_hour, *oom_kills),
+                format_failures(&view.last_hour, *oom_kills),
             ),
             UsageRow::Task { view, oom_kills } => {
-                (view.node.clone(), failures(&view.last_hour, *oom_kills))
+                (view.node.clone(), format_failures(&view.last_hour, *oom_kills))
             }
             UsageRow::Node(node) => (
                 if node.is(NodeState::Ready) { node.tasks.to_string() } else { node.state.clone() },
@@ -153,17 +153,19 @@ impl UsageRow {
             ),
         };
         let (name, used) = self.name_and_usage();
-        let mark = if matches!(self, UsageRow::Service { view, .. } if view.unmeasured > 0) {
+        let incomplete_mark = if matches!(self, UsageRow::Service { view, .. } if view.unmeasured > 0)
+        {
             "+"
         } else {
             ""
         };
-        let amount =
-            |text: Option<String>| text.map_or(NOT_MEASURED.to_owned(), |text| text + mark);
+        let amount = |text: Option<String>| {
+            text.map_or(NOT_MEASURED.to_owned(), |text| text + incomplete_mark)
+        };
         let percent = |ratio: Option<f64>| ratio.map(|ratio| format!("{:.0}%", ratio * 100.0));
         vec![
             name.to_owned(),
-            second,
+            second_cell,
             amount(used.cpu_cores.map(|cores| format!("{:.1}%", cores * 100.0))),
             percent(used.cpu_ratio).unwrap_or_default(),
             amount(used.memory_bytes.map(format_bytes)),
@@ -172,7 +174,7 @@ impl UsageRow {
                 used.receive_bytes_per_second.zip(used.transmit_bytes_per_second).map(format_rates),
             ),
             amount(used.read_bytes_per_second.zip(used.write_bytes_per_second).map(format_rates)),
-            last,
+            last_cell,
         ]
     }
 }
@@ -191,7 +193,10 @@ fn format_rates((first, second): (u64, u64)) -> String {
     format!("{}/{} {unit}/s", scaled(first), scaled(second))
 }
 
-fn failures(FailuresView { failures, more, cause }: &FailuresView, oom_kills: u64) -> String {
+fn format_failures(
+    FailuresView { failures, more, cause }: &FailuresView,
+    oom_kills: u64,
+) -> String {
     let failed = match (failures, more) {
         (0, _) => String::new(),
         (1, false) => format!("1 failure: {cause}"),

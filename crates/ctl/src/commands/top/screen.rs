@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use cluster_client::{Client, Error};
-use cluster_input::quote::{one_line, shortened};
+use cluster_input::quote::{one_line, truncate_with_ellipsis};
 use cluster_pb::control::v1::GetUsageRequest;
 use cluster_wire::Code;
 use futures::{Stream, StreamExt as _, stream};
@@ -92,7 +92,7 @@ fn poll_usage(
 
 /// Returns whether a retry cannot help, for example because the service was removed.
 fn is_permanent(error: &Error) -> bool {
-    // During an upgrade, a manager that supports the request may be back soon.
+    // `OlderManager` is not permanent: during an upgrade, a manager that supports the request may be back soon.
     error.code.is_some_and(|code| !code.is_retryable() && code != Code::OlderManager)
 }
 
@@ -101,7 +101,7 @@ struct AlternateScreen<'a>(&'a mut Printer);
 
 impl<'a> AlternateScreen<'a> {
     fn enter(printer: &'a mut Printer) -> Result<Self, Error> {
-        printer.raw(ENTER_SCREEN.as_bytes())?;
+        printer.write_stdout(ENTER_SCREEN.as_bytes())?;
         Ok(Self(printer))
     }
 
@@ -112,14 +112,14 @@ impl<'a> AlternateScreen<'a> {
     ) -> Result<(), Error> {
         let lines = render_lines(content, options, self.0.window_size().unwrap_or((80, 24)));
         // Overwrite the old lines instead of clearing the screen, which would flicker.
-        self.0.raw(format!("\x1b[H\x1b[K{}", lines.join("\r\n\x1b[K")).as_bytes())
+        self.0.write_stdout(format!("\x1b[H\x1b[K{}", lines.join("\r\n\x1b[K")).as_bytes())
     }
 }
 
 impl Drop for AlternateScreen<'_> {
     fn drop(&mut self) {
         // Ignore errors: a closed terminal does not need to be restored.
-        let _ = self.0.raw(LEAVE_SCREEN.as_bytes());
+        let _ = self.0.write_stdout(LEAVE_SCREEN.as_bytes());
     }
 }
 
@@ -131,7 +131,7 @@ pub fn render_lines(
 ) -> Vec<String> {
     let (table, notices) = match content {
         Ok(rows) => {
-            rows.sort(options.order);
+            rows.sort(options.sort_column);
             (rows.table(&options.filter).render_for_width(columns), &rows.notices[..])
         }
         Err(message) => (one_line(message), &[][..]),
@@ -145,5 +145,5 @@ pub fn render_lines(
     lines.resize(table_height, String::new());
     lines.extend(notices.iter().map(|notice| one_line(notice)));
     lines.push(options.status_line());
-    lines.iter().take(height).map(|line| shortened(line, columns)).collect()
+    lines.iter().take(height).map(|line| truncate_with_ellipsis(line, columns)).collect()
 }

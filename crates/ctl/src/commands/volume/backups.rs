@@ -23,7 +23,7 @@ use super::{fetch_volumes, select_part, split_part_name};
 use crate::invocation::Invocation;
 use crate::local_time::UserTimeZone;
 use crate::output::{OutputFormat, Table};
-use crate::text::{ago, format_bytes};
+use crate::text::{format_bytes, format_time_ago};
 
 /// Extra timeout for listing backups. A worker reads the list from the repository, which takes longer than requests
 /// that a manager serves itself.
@@ -106,7 +106,7 @@ pub async fn run(
     let mut done = outcome.is_some();
     for partner in &response.partners {
         let check = |_: &Volume, part: &VolumePart| {
-            let started = partner_run(started, response.partners.len(), part);
+            let started = partner_operation(started, response.partners.len(), part);
             progress(operation, started, partner, part)
         };
         let watch = VolumeWatcher::from(args.wait);
@@ -122,7 +122,7 @@ pub async fn run(
     Box::pin(warn_about_local_target(invocation)).await?;
     match args.wait.output {
         OutputFormat::Json => invocation.printer.json(&view),
-        OutputFormat::Table => invocation.printer.data(&view.part),
+        OutputFormat::Table => invocation.printer.print_line(&view.part),
     }
 }
 
@@ -142,9 +142,14 @@ async fn warn_about_local_target(invocation: &mut Invocation) -> Result<(), Erro
     Ok(())
 }
 
-/// Identifies the backup run of another part in the same backup set. The members of a set have consecutive tickets,
-/// whose order is unknown if the backup was already running.
-fn partner_run(own: StartedOperation, partners: usize, part: &VolumePart) -> StartedOperation {
+/// Returns the backup operation of another part in the same backup set. The parts of a set get consecutive tickets, but
+/// their order is unknown if the backup was already running. So the partner's last ticket is used if it differs from
+/// `own` by at most the number of `partners`.
+fn partner_operation(
+    own: StartedOperation,
+    partners: usize,
+    part: &VolumePart,
+) -> StartedOperation {
     let last = part.backups.as_ref().and_then(|backups| backups.backed_up.as_ref());
     let is_in_set = |ticket: &u64| ticket.abs_diff(own.ticket) <= partners as u64;
     let ticket = last.map(|last| last.ticket).filter(is_in_set);
@@ -156,7 +161,7 @@ fn impact_notice(operation: BackupOperation, volume: &Volume, part: &VolumePart)
     if operation == BackupOperation::Verify {
         let size = part.backups.as_ref()?.last.as_ref().map(|last| last.bytes)?;
         return (size > 0).then(|| {
-            let (space, time) = (format_bytes(size), restore_time(size));
+            let (space, time) = (format_bytes(size), format_restore_time(size));
             format!(
                 "The newest backup of {name} is restored into a scratch folder: {space}, {time}."
             )
@@ -187,7 +192,7 @@ fn progress(
         BackupOperation::Backup => (&backups.backed_up, "backup"),
         BackupOperation::Verify => (&backups.checked, "trial restore"),
     };
-    match started.outcome(last.as_ref(), !backups.running.is_empty()) {
+    match started.matching_outcome(last.as_ref(), !backups.running.is_empty()) {
         Some(outcome) if outcome.error.is_empty() => {
             Ok(OperationProgress::Done(backups.last.map(Into::into)))
         }
@@ -204,12 +209,12 @@ fn progress(
 }
 
 /// Formats the estimated restore time, such as `about 1m3s at 16 MB/s`.
-pub fn restore_time(size: u64) -> String {
+pub fn format_restore_time(size: u64) -> String {
     let seconds = size.div_ceil(RESTORE_BYTES_PER_SEC).max(1);
     let rounded = if seconds < 600 { seconds } else { seconds.next_multiple_of(60) };
     format!(
         "about {} at {} MB/s",
-        duration::exact(rounded * 1000),
+        duration::format_exact(rounded * 1000),
         RESTORE_BYTES_PER_SEC / 1_000_000
     )
 }
@@ -223,7 +228,7 @@ pub async fn fetch_backups(
 ) -> Result<ListBackupsResponse, Error> {
     let (volume, part) = split_part_name(text);
     let timeout = invocation.global.timeout.saturating_add(LIST_EXTRA_TIMEOUT);
-    let client = Client::open(&invocation.global.selection(), timeout)?;
+    let client = Client::open(&invocation.global.context_selection(), timeout)?;
     let request = ListBackupsRequest { volume, part };
     let listing = client.with_clock(&invocation.clock).list_backups(request).await?;
     missing_backup_warning(&listing, volumes)
@@ -241,8 +246,8 @@ pub async fn fetch_backups(
     Ok(listing)
 }
 
-/// Returns a warning if a restore may fail. The repository also lists backups that were recorded as failed, and a
-/// failed check casts doubt on all backups.
+/// Returns a warning if a restore may fail: either the last repository check failed, which affects all backups, or the
+/// newest listed backup was not recorded as successful.
 fn unreliable_backup_warning(listing: &ListBackupsResponse, volumes: &[Volume]) -> Option<String> {
     let (volume, name) = split_part_name(&listing.part);
     let volume = volumes.iter().find(|candidate| candidate.name == volume)?;
@@ -273,8 +278,8 @@ pub fn older_backup_hint(name: &str) -> String {
     )
 }
 
-/// Returns a warning if the last recorded backup is not in the repository. An unmounted target looks the same as a
-/// target without backups.
+/// Returns a warning if the last recorded backup is not in the repository. Without it, a backup target that is not
+/// mounted would look like a target without backups.
 fn missing_backup_warning(listing: &ListBackupsResponse, volumes: &[Volume]) -> Option<String> {
     let (volume, name) = split_part_name(&listing.part);
     let volume = volumes.iter().find(|candidate| candidate.name == volume)?;
@@ -308,7 +313,7 @@ pub async fn list(args: &VolumeListBackupsArgs, invocation: &mut Invocation) -> 
         BackupListView { part, repository, backups: backups.into_iter().map(Into::into).collect() };
     let (now_ms, printer) = (invocation.clock.now_ms(), &mut invocation.printer);
     if args.quiet {
-        return view.backups.iter().try_for_each(|backup| printer.data(&backup.id));
+        return view.backups.iter().try_for_each(|backup| printer.print_line(&backup.id));
     }
     if args.output == OutputFormat::Json {
         return printer.json(&view);
@@ -321,7 +326,7 @@ pub async fn list(args: &VolumeListBackupsArgs, invocation: &mut Invocation) -> 
         table.row([
             backup.short_id().to_owned(),
             zone.format(backup.at_ms),
-            ago(backup.at_ms, now_ms),
+            format_time_ago(backup.at_ms, now_ms),
             backup.bytes.map_or("-".to_owned(), format_bytes),
             format!("{}{}", backup.display_method(), suffixes.concat()),
         ]);

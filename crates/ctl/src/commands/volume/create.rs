@@ -86,7 +86,7 @@ pub async fn run(args: &VolumeCreateArgs, invocation: &mut Invocation) -> Result
     if let Some(from) = &args.from {
         let watch = VolumeWatcher::new(args.detach, false);
         let stage = format!("{from} is being copied");
-        let check = |volume: &Volume| import::progress(volume, &stage, live);
+        let check = |volume: &Volume| import::import_progress(volume, &stage, live);
         let copied = watch.wait_for_volume(&args.name, invocation, check).await?;
         if copied.is_none() && !args.detach && !live {
             // Return an error, because a script would otherwise continue and remove the source directory.
@@ -99,5 +99,5 @@ pub async fn run(args: &VolumeCreateArgs, invocation: &mut Invocation) -> Result
             ));
         }
     }
-    invocation.printer.data(&args.name)
+    invocation.printer.print_line(&args.name)
 }

@@ -32,18 +32,18 @@ struct FinishView<'a> {
 pub async fn finish(args: &VolumeFinishArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let name = &args.name;
     invocation.client()?.finish_volume(FinishVolumeRequest { volume: name.clone() }).await?;
-    let check = |volume: &Volume| progress(volume, "the last changes follow", false);
+    let check = |volume: &Volume| import_progress(volume, "the last changes follow", false);
     let done =
         VolumeWatcher::from(args.wait).wait_for_volume(name, invocation, check).await?.is_some();
     match args.wait.output {
         OutputFormat::Json => invocation.printer.json(&FinishView { volume: name, done }),
-        OutputFormat::Table => invocation.printer.data(name),
+        OutputFormat::Table => invocation.printer.print_line(name),
     }
 }
 
 /// Returns the progress of an import. It is done when all data has arrived or, if `is_live` is set, when the initial
 /// copy is complete.
-pub fn progress(
+pub fn import_progress(
     volume: &Volume,
     stage: &str,
     is_live: bool,

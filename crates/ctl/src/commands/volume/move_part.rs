@@ -51,29 +51,29 @@ pub async fn run(args: &VolumeMoveArgs, invocation: &mut Invocation) -> Result<(
         invocation.printer.message(&format!("{full_name} is on {home}"));
     }
     if args.wait.is_detached() || args.cancel {
-        return invocation.printer.data(&full_name);
+        return invocation.printer.print_line(&full_name);
     }
     let services = tokio::select! {
         services = wait_for_all(&full_name, &companions, &args.wait, invocation) => services?,
         _ = tokio::signal::ctrl_c() => {
             let cancel = format!("`clusterctl volume move --cancel {full_name}` ends it");
             invocation.printer.message(&format!("detached; the move continues: {cancel}"));
-            return invocation.printer.data(&full_name);
+            return invocation.printer.print_line(&full_name);
         }
     };
-    invocation.printer.data(&full_name)?;
+    invocation.printer.print_line(&full_name)?;
     watch::wait_for_services(&services, &args.wait, invocation).await
 }
 
 /// Waits until the part and the parts that move with it are on one node, and returns the services that use them.
 async fn wait_for_all(
-    moved: &str,
+    part_name: &str,
     companions: &[String],
     wait_args: &WaitArgs,
     invocation: &mut Invocation,
 ) -> Result<Vec<String>, Error> {
     let mut target = String::new();
-    let mut services = wait_for_move(moved, &mut target, wait_args, invocation).await?;
+    let mut services = wait_for_move(part_name, &mut target, wait_args, invocation).await?;
     for companion in companions {
         services.extend(wait_for_move(companion, &mut target, wait_args, invocation).await?);
     }
@@ -135,6 +135,7 @@ async fn wait_for_move(
     }
 }
 
+/// Describes the stage of a move. The tasks of a `closed` part must stop, so that the last changes can be copied.
 fn describe_stage(part: &VolumePart) -> &'static str {
     match (part.closed, part.tasks) {
         (false, _) => "is being copied, its tasks go on",

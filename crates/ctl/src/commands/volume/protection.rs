@@ -115,9 +115,9 @@ impl ProtectionView {
     pub fn key_values(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
         PROTECTION_KEYS.into_iter().zip([
             self.copies.to_string(),
-            duration::exact(self.max_loss_ms),
+            duration::format_exact(self.max_loss_ms),
             self.snapshots.to_string(),
-            self.backup_every_ms.map_or("off".to_owned(), duration::exact),
+            self.backup_every_ms.map_or("off".to_owned(), duration::format_exact),
             self.backup_keep.clone(),
             self.backup_command.clone().unwrap_or_default(),
             self.restore_command.clone().unwrap_or_default(),
@@ -190,7 +190,7 @@ impl ProtectionImpact {
                 "Each part of {} takes its size on a second node too. A task stops when its node has reached neither \
                  that one nor a manager for {}.",
                 volume.name,
-                duration::exact(LEASE_STOP_MS)
+                duration::format_exact(LEASE_STOP_MS)
             ));
         }
         let has_backup =

@@ -75,7 +75,7 @@ pub struct VolumeRestoreArgs {
     cancel: bool,
 
     #[command(flatten)]
-    consent: ConfirmArgs,
+    confirm_args: ConfirmArgs,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
@@ -114,7 +114,7 @@ pub async fn run(args: &VolumeRestoreArgs, invocation: &mut Invocation) -> Resul
     let mut impact = impact::describe(args, &target, &source, now_ms)?;
     impact.extend(backup_set::describe_impact(args, &target, &source, &members, &volumes, now_ms)?);
     // A restore into a new volume stops no tasks and replaces no data, so it needs no confirmation.
-    let confirmation = ConfirmArgs { yes: args.consent.yes || args.as_volume.is_some() };
+    let confirmation = ConfirmArgs { yes: args.confirm_args.yes || args.as_volume.is_some() };
     confirmation.confirm(&mut invocation.printer, &impact)?;
     let (volume, part) = split_part_name(&target.full_name);
     let request = RestoreVolumeRequest {
@@ -136,7 +136,8 @@ pub async fn run(args: &VolumeRestoreArgs, invocation: &mut Invocation) -> Resul
         }
     })?;
     let check_progress = |operation: StartedOperation, full_name: &str, part: &VolumePart| {
-        let has_ended = operation.outcome(part.restored.as_ref(), part.restoring).is_some();
+        let has_ended =
+            operation.matching_outcome(part.restored.as_ref(), part.restoring).is_some();
         restore_progress(operation, full_name, part).map_err(|error| match &source {
             RestoreSource::Backup(_) if has_ended && error.hint.is_none() => {
                 let hint = backups::older_backup_hint(&target.full_name);
@@ -160,7 +161,8 @@ pub async fn run(args: &VolumeRestoreArgs, invocation: &mut Invocation) -> Resul
             progress => Ok(progress),
         };
     let mut watcher = VolumeWatcher::from(&args.wait);
-    // The service that reads the dump can only be created after this command has returned.
+    // Do not wait if a dump is restored into a new volume: a task must read the dump, and the user can create its
+    // service only after this command has returned.
     watcher.detach |= source.is_dump() && args.as_volume.is_some();
     let restored = watcher.wait_for_part(&response.part, invocation, check).await?;
     let mut view = report_outcome(args, response.part, target.part, restored, invocation);
@@ -185,7 +187,7 @@ pub async fn run(args: &VolumeRestoreArgs, invocation: &mut Invocation) -> Resul
     }
     match args.output {
         OutputFormat::Json => invocation.printer.json(&view)?,
-        OutputFormat::Table => invocation.printer.data(&view.part)?,
+        OutputFormat::Table => invocation.printer.print_line(&view.part)?,
     }
     match target.volume.filter(|_| is_waiting && args.as_volume.is_none()) {
         Some(volume) => {
@@ -231,7 +233,7 @@ pub fn restore_progress(
     full_name: &str,
     part: &VolumePart,
 ) -> Result<OperationProgress<VolumePart>, Error> {
-    match operation.outcome(part.restored.as_ref(), part.restoring) {
+    match operation.matching_outcome(part.restored.as_ref(), part.restoring) {
         Some(outcome) if outcome.error.is_empty() => Ok(OperationProgress::Done(part.clone())),
         Some(outcome) => {
             let error =

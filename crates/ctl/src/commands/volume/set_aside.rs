@@ -29,5 +29,5 @@ pub async fn remove(
     let (volume, part) = split_part_name(part_name);
     let request = RemoveSetAsideRequest { volume, part, number };
     let removed = invocation.client()?.remove_set_aside(request).await?;
-    invocation.printer.data(&removed.name)
+    invocation.printer.print_line(&removed.name)
 }

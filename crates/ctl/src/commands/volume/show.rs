@@ -15,7 +15,7 @@ use super::{fetch_volumes, volume_not_found};
 use crate::invocation::{Invocation, for_each};
 use crate::local_time::UserTimeZone;
 use crate::output::{OutputArgs, OutputFormat, Table, format_pairs};
-use crate::text::{ago, format_bytes, format_rfc3339};
+use crate::text::{format_bytes, format_rfc3339, format_time_ago};
 
 #[derive(Debug, clap::Args)]
 pub struct VolumeLsArgs {
@@ -86,7 +86,7 @@ impl PartView {
             // A copy on a node that is down receives no data, so its last state `current` is not shown.
             (!second.is(CopyStatus::Current) || second.age_ms.is_none() && !second.node_down)
                 .then(|| second.state.clone()),
-            second.age_ms.map(|ms| format!("{} old", duration::rounded(ms))),
+            second.age_ms.map(|ms| format!("{} old", duration::format_rounded(ms))),
         ];
         details.into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
@@ -105,7 +105,12 @@ impl PartView {
         let has_failed =
             |outcome: &Option<OutcomeView>| outcome.iter().any(|ended| ended.error.is_some());
         let details = [
-            Some(backup.last.as_ref().map_or("none".to_owned(), |last| ago(last.at_ms, now_ms))),
+            Some(
+                backup
+                    .last
+                    .as_ref()
+                    .map_or("none".to_owned(), |last| format_time_ago(last.at_ms, now_ms)),
+            ),
             backup
                 .last
                 .as_ref()
@@ -134,7 +139,7 @@ pub async fn list(args: &VolumeLsArgs, invocation: &mut Invocation) -> Result<()
     let volumes: Vec<VolumeView> = matching.collect();
     let (now_ms, printer) = (invocation.clock.now_ms(), &mut invocation.printer);
     if args.show.quiet {
-        return volumes.iter().try_for_each(|volume| printer.data(&volume.name));
+        return volumes.iter().try_for_each(|volume| printer.print_line(&volume.name));
     }
     if args.show.output == OutputFormat::Json {
         return printer.json(&volumes);
@@ -251,11 +256,14 @@ fn describe(volume: &VolumeView, now_ms: u64) -> String {
 
 fn describe_protection(protection: &ProtectionView) -> String {
     let schedule = protection.backup_every_ms.map(|ms| {
-        format!("a backup every {}, keeping {}", duration::exact(ms), protection.backup_keep)
+        format!("a backup every {}, keeping {}", duration::format_exact(ms), protection.backup_keep)
     });
     let details = [
         (protection.copies > 1).then(|| {
-            format!("a second copy, at most {} behind", duration::exact(protection.max_loss_ms))
+            format!(
+                "a second copy, at most {} behind",
+                duration::format_exact(protection.max_loss_ms)
+            )
         }),
         (protection.snapshots > 0)
             .then(|| format!("snapshots before the last {} updates", protection.snapshots)),
@@ -274,7 +282,7 @@ fn describe_part_protection(
     zone: &UserTimeZone,
     now_ms: u64,
 ) -> String {
-    let format_time = |at_ms| format!("{}, {}", zone.format(at_ms), ago(at_ms, now_ms));
+    let format_time = |at_ms| format!("{}, {}", zone.format(at_ms), format_time_ago(at_ms, now_ms));
     let describe_outcome = |outcome: &OutcomeView| match &outcome.error {
         Some(error) => format!("{}, failed: {error}", format_time(outcome.at_ms)),
         None => format!("{}, went well", format_time(outcome.at_ms)),

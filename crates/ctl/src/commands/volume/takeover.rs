@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::protection::ProtectionView;
 use super::watch::{self, OperationProgress, VolumeWatcher};
-use super::{SET_ASIDE_DAYS, fetch_measured_volume, select_part, split_part_name};
+use super::{SET_ASIDE_DAYS, fetch_volume_with_usage, select_part, split_part_name};
 use crate::commands::service::converge::WaitArgs;
 use crate::confirmation::ConfirmArgs;
 use crate::invocation::Invocation;
@@ -37,7 +37,7 @@ pub struct VolumeTakeoverArgs {
     home_is_off: bool,
 
     #[command(flatten)]
-    consent: ConfirmArgs,
+    confirm_args: ConfirmArgs,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
@@ -60,11 +60,11 @@ struct TakeoverView {
 pub async fn run(args: &VolumeTakeoverArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     let (name, part) = split_part_name(&args.part);
-    let volume = fetch_measured_volume(&name, invocation).await?;
+    let volume = fetch_volume_with_usage(&name, invocation).await?;
     let found = select_part(&volume, &part)?;
     let full_name = format!("{name}/{}", found.name);
     let second = usable_copy(args, &full_name, found)?;
-    args.consent.confirm(
+    args.confirm_args.confirm(
         &mut invocation.printer,
         &describe_impact(args, &full_name, &volume, found, second),
     )?;
@@ -84,7 +84,7 @@ pub async fn run(args: &VolumeTakeoverArgs, invocation: &mut Invocation) -> Resu
     match args.output {
         OutputFormat::Json => invocation.printer.json(&view)?,
         OutputFormat::Table => {
-            view.parts.iter().try_for_each(|part| invocation.printer.data(part))?
+            view.parts.iter().try_for_each(|part| invocation.printer.print_line(part))?
         }
     }
     if !done {
@@ -107,8 +107,8 @@ fn usable_copy<'a>(
     full_name: &str,
     part: &'a VolumePart,
 ) -> Result<&'a SecondCopy, Error> {
-    // A late copy is not rejected here while the home is up: the home's disk may have failed, which only the managers
-    // know.
+    // Reject a takeover while the home is up, unless the copy is late. A late copy may mean that the home's disk has
+    // failed, which only the managers know.
     let is_late = part.second.as_ref().is_some_and(|second| second.is(CopyStatus::Late));
     if !(part.node_down || part.lost || is_late) {
         let error = Error::refused(format!("{}, the home of {full_name}, is not down", part.node));
@@ -136,7 +136,7 @@ fn usable_copy<'a>(
 
 fn describe_age(second: &SecondCopy) -> String {
     second.age_ms.map_or("its age is unknown".to_owned(), |ms| {
-        format!("it is {} old", duration::rounded(ms))
+        format!("it is {} old", duration::format_rounded(ms))
     })
 }
 
@@ -151,7 +151,7 @@ fn describe_impact(
     let data_loss = match second.typed() {
         Some(CopyStatus::Current) => {
             let max_loss =
-                duration::exact(ProtectionView::from_spec(volume.spec.as_ref()).max_loss_ms);
+                duration::format_exact(ProtectionView::from_spec(volume.spec.as_ref()).max_loss_ms);
             format!("It lacks at most the last {max_loss} before {home} lost contact.")
         }
         _ => format!("It is late: {}, and lacks all that was written since.", describe_age(second)),
@@ -167,7 +167,7 @@ fn describe_impact(
     } else {
         format!(
             "It waits until the task on {home} has surely stopped, which takes about {}.",
-            duration::exact(LEASE_EXPIRY_MS)
+            duration::format_exact(LEASE_EXPIRY_MS)
         )
     });
     lines

@@ -12,12 +12,13 @@ use cluster_wire::states::{CopyStatus, HasState};
 
 use super::protection::{self, ProtectionImpact, ProtectionView};
 use super::watch::{self, OperationProgress, VolumeWatcher};
-use super::{fetch_measured_volume, fetch_volume, resize};
+use super::{fetch_volume, fetch_volume_with_usage, resize};
 use crate::commands::service::converge::WaitArgs;
 use crate::confirmation::ConfirmArgs;
 use crate::invocation::Invocation;
 
-/// Time that the leader gets to place a second copy. Until it has planned, the part reports that no node fits.
+/// Time for the leader to choose a node for a second copy. Until then, the part reports that no node fits, which must
+/// not be shown as a warning yet.
 const PLACEMENT_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
@@ -45,7 +46,7 @@ pub struct VolumeUpdateArgs {
     label_rm: Vec<String>,
 
     #[command(flatten)]
-    consent: ConfirmArgs,
+    confirm_args: ConfirmArgs,
 
     #[command(flatten)]
     protection: protection::ProtectionArgs,
@@ -58,7 +59,7 @@ pub async fn run(args: &VolumeUpdateArgs, invocation: &mut Invocation) -> Result
     let change = args.protection.to_change();
     let changes_storage = change.copies.is_some() || change.snapshots.is_some();
     let current = if changes_storage {
-        fetch_measured_volume(&args.name, invocation).await?
+        fetch_volume_with_usage(&args.name, invocation).await?
     } else {
         fetch_volume(&args.name, false, invocation).await?
     };
@@ -75,12 +76,12 @@ pub async fn run(args: &VolumeUpdateArgs, invocation: &mut Invocation) -> Result
     let mut client = invocation.client()?;
     if !change.is_empty() {
         let impact = ProtectionImpact::new(&current, &spec);
-        let confirmation = ConfirmArgs { yes: args.consent.yes || !impact.needs_confirmation };
+        let confirmation = ConfirmArgs { yes: args.confirm_args.yes || !impact.needs_confirmation };
         confirmation.confirm(&mut invocation.printer, &impact.lines)?;
     }
     let needs_btrfs = ProtectionView::from_spec(Some(&spec)).needs_btrfs();
     client.update_volume(UpdateVolumeRequest { name: args.name.clone(), spec: Some(spec) }).await?;
-    invocation.printer.data(&args.name)?;
+    invocation.printer.print_line(&args.name)?;
     if changes_storage && needs_btrfs {
         let watcher = VolumeWatcher::from(&args.wait);
         let mut unplaced_since = None;
@@ -124,7 +125,8 @@ pub fn conversion_progress(
     };
     let full_name = format!("{}/{}", volume.name, part.name);
     if !part.trouble.is_empty() {
-        // An unchanged error may stem from an earlier move or attempt, and the next attempt is still to come.
+        // The same error was there before the update, so it may stem from an earlier move or attempt. Wait for the next
+        // attempt instead of failing.
         if before.parts.iter().any(|old| old.name == part.name && old.trouble == part.trouble) {
             return Ok(OperationProgress::Blocked(format!(
                 "{full_name}: waits for another try after: {}",

@@ -83,7 +83,9 @@ pub struct SecondCopyView {
     /// Replication lag: the copy has all writes that are older than this. Null if unknown.
     pub age_ms: Option<u64>,
     pub node_down: bool,
+    /// The last replication error; null if there is none.
     pub trouble: Option<String>,
+    /// Whether a failover to this copy is in progress.
     pub takes_over: bool,
 }
 
@@ -116,7 +118,9 @@ pub struct BackupStatusView {
     /// The operation in progress: `backup`, `check` or `verify`.
     pub running: Option<String>,
     pub overdue: bool,
+    /// The outcome of the last backup attempt.
     pub backed_up: Option<OutcomeView>,
+    /// The outcome of the last check or trial restore.
     pub checked: Option<OutcomeView>,
 }
 

@@ -163,10 +163,15 @@ pub struct StartedOperation {
 }
 
 impl StartedOperation {
-    /// Returns `last` if it is the outcome of this operation. Only the last outcome is stored, so the outcome of a
-    /// later attempt may have replaced ours, and is accepted too. The managers' clocks differ, so timestamps are
-    /// compared only when no operation is running.
-    pub fn outcome(self, last: Option<&WorkOutcome>, is_busy: bool) -> Option<&WorkOutcome> {
+    /// Returns `last` if it is the outcome of this operation, which its ticket shows. A part stores only its last
+    /// outcome, so a later attempt may have overwritten it; an outcome with a later timestamp is therefore accepted
+    /// too. The managers' clocks differ, so timestamps are compared only when no operation is running (`is_busy` is
+    /// false).
+    pub fn matching_outcome(
+        self,
+        last: Option<&WorkOutcome>,
+        is_busy: bool,
+    ) -> Option<&WorkOutcome> {
         last.filter(|last| last.ticket == self.ticket || !is_busy && last.at_ms > self.at_ms)
     }
 }
@@ -182,7 +187,7 @@ pub async fn wait_for_services(
         let service = converge::get_service(&mut client, service).await?;
         let goal = ConvergenceGoal::for_update(&service, service.version)
             .failing_if_paused()
-            .ignoring_ports();
+            .without_port_check();
         if goal.is_job() {
             // A job runs on its own schedule and may take hours, so do not wait for it.
             Ok(())

@@ -23,7 +23,7 @@ fn or_field_error<T>(name: &str, result: Result<T, String>) -> Result<T, DockerE
 }
 
 impl SpecConverter<'_> {
-    pub(super) fn container(
+    pub(super) fn convert_container(
         &mut self,
         sent: &Container,
         task: &mut pb::TaskSpec,
@@ -42,7 +42,7 @@ impl SpecConverter<'_> {
             stop_signal: non_empty(or_field_error("StopSignal", signal(&sent.stop_signal))?),
             stop_grace_period_ms: Some(
                 sent.stop_grace_period
-                    .map_or(cluster_wire::spec::STOP_GRACE_PERIOD_MS, nanos_to_ms),
+                    .map_or(cluster_wire::spec::DEFAULT_STOP_GRACE_PERIOD_MS, nanos_to_ms),
             ),
             labels: sent.labels.clone(),
             ..Default::default()
@@ -76,11 +76,11 @@ impl SpecConverter<'_> {
             )?);
         }
         if let Some(check) = &sent.healthcheck {
-            healthcheck(check, task.health.get_or_insert_default(), &mut options)?;
+            apply_healthcheck(check, task.health.get_or_insert_default(), &mut options)?;
         }
         container.options = Some(Box::new(options));
         for (index, mount) in sent.mounts.iter().enumerate() {
-            self.mount(&field_path(&format!("Mounts[{index}]")), mount, &mut container)?;
+            self.add_mount(&field_path(&format!("Mounts[{index}]")), mount, &mut container)?;
         }
         task.container = Some(container);
         Ok(())
@@ -222,7 +222,7 @@ fn security_opts(privileges: &Privileges) -> Result<Vec<String>, DockerError> {
     Ok(options)
 }
 
-fn healthcheck(
+fn apply_healthcheck(
     check: &Healthcheck,
     health: &mut pb::Health,
     options: &mut pb::ContainerOptions,

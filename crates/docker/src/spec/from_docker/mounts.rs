@@ -13,7 +13,7 @@ use crate::error::DockerError;
 use crate::spec::types::*;
 
 impl SpecConverter<'_> {
-    pub(super) fn mount(
+    pub(super) fn add_mount(
         &mut self,
         field: &str,
         sent: &Mount,
@@ -46,7 +46,9 @@ impl SpecConverter<'_> {
                 };
             }
             Kind::Bind | Kind::Unspecified => {
-                sent.bind_options.iter().for_each(|bind| self.bind(field, bind, &mut mount));
+                sent.bind_options
+                    .iter()
+                    .for_each(|bind| self.apply_bind_options(field, bind, &mut mount));
             }
             Kind::Volume => {
                 if mount.source.is_empty() {
@@ -56,7 +58,7 @@ impl SpecConverter<'_> {
                 }
                 sent.volume_options
                     .iter()
-                    .try_for_each(|config| self.volume(field, config, &mut mount))?;
+                    .try_for_each(|config| self.apply_volume_options(field, config, &mut mount))?;
             }
             Kind::Tmpfs => {
                 let tmpfs_options = sent.tmpfs_options.clone().unwrap_or_default();
@@ -72,11 +74,11 @@ impl SpecConverter<'_> {
         Ok(())
     }
 
-    fn bind(&mut self, field: &str, bind: &BindOptions, mount: &mut pb::Mount) {
+    fn apply_bind_options(&mut self, field: &str, bind: &BindOptions, mount: &mut pb::Mount) {
         mount.make_source = bind.create_mountpoint;
         if !["", "private", "rprivate"].contains(&bind.propagation.as_str()) {
             let reason = "later mounts on the node do not propagate to running containers";
-            self.warn(&format!("{field}.BindOptions.Propagation"), reason);
+            self.warn_ignored(&format!("{field}.BindOptions.Propagation"), reason);
         }
         for (name, is_set) in [
             ("NonRecursive", bind.non_recursive),
@@ -84,7 +86,7 @@ impl SpecConverter<'_> {
             ("ReadOnlyForceRecursive", bind.read_only_force_recursive),
         ] {
             if is_set {
-                self.warn(
+                self.warn_ignored(
                     &format!("{field}.BindOptions.{name}"),
                     "mounts below the source come with it",
                 );
@@ -92,7 +94,7 @@ impl SpecConverter<'_> {
         }
     }
 
-    fn volume(
+    fn apply_volume_options(
         &mut self,
         field: &str,
         sent: &VolumeOptions,
@@ -116,11 +118,13 @@ impl SpecConverter<'_> {
             match (key.as_str(), bytes(&value)) {
                 ("size", Ok(size)) if size >= VOLUME_SIZE_MIN => volume.size_bytes = size,
                 // A small number was probably meant in gigabytes, which Docker's volume plugins use as their unit.
-                ("size", _) => self
-                    .warn(&format!("{field}.Options.size"), "write it with its unit, such as 10G"),
+                ("size", _) => self.warn_ignored(
+                    &format!("{field}.Options.size"),
+                    "write it with its unit, such as 10G",
+                ),
                 ("per", _) => volume.per = value,
                 ("type" | "o" | "device", _) => drop(volume.options.insert(key, value)),
-                _ if ProtectionChange::has_key(&key) => {
+                _ if ProtectionChange::is_protection_key(&key) => {
                     protection
                         .set(&key, Some(&value))
                         .or_else(|problem| reject(&field, problem))?;

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn all_container_fields_are_applied() {
-    let service = created(&full_spec());
+    let service = create_service(&full_spec());
     let (container, options) = (container(&service), options(&service));
     assert_eq!((container.image.as_str(), container.read_only), ("web:1", true));
     assert_eq!(
@@ -84,7 +84,7 @@ fn mounts_have_stack_deploy_semantics() {
 
 #[test]
 fn all_service_and_task_fields_are_applied() {
-    let service = created(&full_spec());
+    let service = create_service(&full_spec());
     let spec = service_spec_from_pb(stored_spec(&service).clone()).unwrap();
     let (task, pb_task) = (&spec.task, task(&service));
     assert_eq!((spec.replicas(), task.force_update, spec.labels["team"].as_str()), (3, 4, "a"));
@@ -135,26 +135,26 @@ fn all_service_and_task_fields_are_applied() {
 
 #[test]
 fn spec_round_trips_unchanged() {
-    assert_eq!(inspect(&created(&full_spec())), full_spec());
+    assert_eq!(inspect(&create_service(&full_spec())), full_spec());
     let networks = json!({ "Networks": [{ "Target": "back" }], "Mode": { "ReplicatedJob": {} } });
-    let expected = web(json!({
+    let expected = web_spec(json!({
         "Labels": {},
         "Networks": [{ "Target": "backid" }],
         "Mode": { "ReplicatedJob": { "MaxConcurrent": 1, "TotalCompletions": 1 } },
         "TaskTemplate": { "ContainerSpec": { "Isolation": "default" }, "ForceUpdate": 0, "Runtime": "container" },
     }));
-    let service = created(&web(networks));
+    let service = create_service(&web_spec(networks));
     assert_eq!(inspect(&service), expected);
     assert_eq!(options(&service).networks[0].network, "back");
 }
 
 #[test]
 fn missing_or_invalid_as_sent_label_preserves_meaning() {
-    let service = created(&full_spec());
+    let service = create_service(&full_spec());
     for label in ["", "{", r#"{"fields":{"s.Name":["00000000",5],"x":["",1]}}"#] {
         let mut unlabeled = service.clone();
         unlabeled.spec.as_mut().unwrap().labels.insert(AS_SENT_LABEL.into(), label.into());
-        let mut recreated = created(&inspect(&unlabeled));
+        let mut recreated = create_service(&inspect(&unlabeled));
         // `CreateMountpoint` is returned only through the as-sent label, so it is lost here.
         let container =
             recreated.spec.as_mut().unwrap().task.as_mut().unwrap().container.as_mut().unwrap();
@@ -173,7 +173,7 @@ fn oversized_patch_falls_back_to_derived_value() {
         (0..60).map(|index| format!("node.labels.{} != {index}", "x".repeat(80))).collect();
     let template =
         json!({ "Placement": { "Constraints": constraints }, "LogDriver": { "Name": "local" } });
-    let inspected = inspect(&created(&web(json!({ "TaskTemplate": template }))));
+    let inspected = inspect(&create_service(&web_spec(json!({ "TaskTemplate": template }))));
     assert_eq!(
         inspected["TaskTemplate"]["Placement"]["Constraints"][0],
         constraints[0].replace(' ', "")
@@ -184,9 +184,9 @@ fn oversized_patch_falls_back_to_derived_value() {
 #[test]
 fn zero_and_empty_values_have_docker_semantics() {
     let policy = json!({ "Condition": "", "MaxAttempts": 0, "Window": 0 });
-    let service = created(&web(json!({ "TaskTemplate": { "RestartPolicy": policy } })));
-    assert_eq!(task(&service), task(&created(&web(json!({})))));
-    let service = created(&web_with_container(
+    let service = create_service(&web_spec(json!({ "TaskTemplate": { "RestartPolicy": policy } })));
+    assert_eq!(task(&service), task(&create_service(&web_spec(json!({})))));
+    let service = create_service(&web_with_container(
         json!({ "Command": [""], "Args": ["a", "b"], "Env": ["UNSET"] }),
     ));
     let converted = container(&service);
@@ -194,7 +194,8 @@ fn zero_and_empty_values_have_docker_semantics() {
         [converted.entrypoint.concat(), converted.args.concat(), converted.env.concat()],
         ["a", "b", ""]
     );
-    let with_healthcheck = |check| created(&web_with_container(json!({ "Healthcheck": check })));
+    let with_healthcheck =
+        |check| create_service(&web_with_container(json!({ "Healthcheck": check })));
     assert!(
         task(&with_healthcheck(json!({ "Test": ["NONE"] }))).health.as_ref().unwrap().ignore_image
     );
@@ -211,19 +212,23 @@ fn rejection_names_docker_field_and_gives_hint() {
             json!({ "Type": "volume", "Target": "/a", "VolumeOptions": { "DriverConfig": driver } }),
         )
     };
-    let port = |port| web(json!({ "EndpointSpec": { "Ports": [port] } }));
-    let task = |task| web(json!({ "TaskTemplate": task }));
+    let port = |port| web_spec(json!({ "EndpointSpec": { "Ports": [port] } }));
+    let task = |task| web_spec(json!({ "TaskTemplate": task }));
     for (sent, field, hint) in [
-        (web(json!({ "Name": "a b" })), "Name", "use 1-63"),
-        (web(json!({ "Mode": { "Global": {}, "Replicated": {} } })), "Mode", "give one of"),
+        (web_spec(json!({ "Name": "a b" })), "Name", "use 1-63"),
+        (web_spec(json!({ "Mode": { "Global": {}, "Replicated": {} } })), "Mode", "give one of"),
         (
-            web(json!({ "UpdateConfig": { "Order": "last" } })),
+            web_spec(json!({ "UpdateConfig": { "Order": "last" } })),
             "UpdateConfig.Order",
             "use stop-first",
         ),
-        (web(json!({ "UpdateConfig": { "MaxFailureRatio": 2 } })), "MaxFailureRatio", "0 to 1"),
         (
-            web(json!({ "RollbackConfig": { "FailureAction": "rollback" } })),
+            web_spec(json!({ "UpdateConfig": { "MaxFailureRatio": 2 } })),
+            "MaxFailureRatio",
+            "0 to 1",
+        ),
+        (
+            web_spec(json!({ "RollbackConfig": { "FailureAction": "rollback" } })),
             "RollbackConfig",
             "use pause",
         ),
@@ -299,15 +304,18 @@ fn ignored_field_warns_only_once() {
     let job = json!({ "Mode": { "GlobalJob": {} }, "UpdateConfig": { "Parallelism": 2 } });
     let on_host = json!({ "Networks": [{ "Target": "host" }], "EndpointSpec": { "Ports": [{ "TargetPort": 80 }] } });
     for (sent, expected_text) in [
-        (web(json!({ "TaskTemplate": { "LogDriver": { "Name": "gelf" } } })), "`gelf`"),
-        (web(json!({ "TaskTemplate": { "LogDriver": { "Options": { "tag": "a" } } } })), "`tag`"),
+        (web_spec(json!({ "TaskTemplate": { "LogDriver": { "Name": "gelf" } } })), "`gelf`"),
         (
-            web(json!({ "Networks": [{ "Target": "back", "DriverOpts": { "a": "b" } }] })),
+            web_spec(json!({ "TaskTemplate": { "LogDriver": { "Options": { "tag": "a" } } } })),
+            "`tag`",
+        ),
+        (
+            web_spec(json!({ "Networks": [{ "Target": "back", "DriverOpts": { "a": "b" } }] })),
             "DriverOpts",
         ),
         (web_with_container(json!({ "Mounts": [bind] })), "Propagation"),
-        (web(job), "UpdateConfig"),
-        (web(on_host), "Ports"),
+        (web_spec(job), "UpdateConfig"),
+        (web_spec(on_host), "Ports"),
     ] {
         let PreparedSpec { spec, warnings, .. } = try_create(&sent).unwrap();
         assert!(

@@ -4,7 +4,7 @@ use super::*;
 
 /// Returns the service from `full.json`, extended with the settings that only `clusterctl` can express.
 fn extended_service() -> pb::Service {
-    let mut spec = created(&full_spec()).spec.unwrap();
+    let mut spec = create_service(&full_spec()).spec.unwrap();
     spec.labels = [(DOCKER_API_LABEL.into(), "view".into())].into();
     (spec.priority, spec.max_unavailable) = (Some(90), "50%".into());
     spec.disconnect =
@@ -43,7 +43,9 @@ fn without_record_labels(service: &pb::Service) -> pb::ServiceSpec {
 
 #[test]
 fn posting_spec_back_changes_nothing() {
-    for service in [extended_service(), created(&full_spec()), created(&web(json!({})))] {
+    for service in
+        [extended_service(), create_service(&full_spec()), create_service(&web_spec(json!({})))]
+    {
         let mut with_defaults = to_docker_spec(&service, &networks());
         defaults::insert_defaults(&mut with_defaults);
         // Docker's CLI shortens the image name and sorts lists like this.
@@ -55,7 +57,7 @@ fn posting_spec_back_changes_nothing() {
         for sent in [inspect(&service), json!(with_defaults), json!(sorted)] {
             assert!(!try_update(&service, &sent, API_VERSION).unwrap().resolve_tag);
             assert_eq!(
-                without_record_labels(&updated(&service, &sent)),
+                without_record_labels(&update_service(&service, &sent)),
                 without_record_labels(&service),
                 "{sent}"
             );
@@ -87,12 +89,12 @@ fn native_settings_survive_changes_to_adjacent_fields() {
     let options = container.options.as_mut().unwrap();
     options.security_opts.remove(1);
     options.files[0].uid = 35;
-    assert_eq!(without_record_labels(&updated(&service, &sent)), expected);
+    assert_eq!(without_record_labels(&update_service(&service, &sent)), expected);
 }
 
 #[test]
 fn minimal_spec_resets_only_fields_visible_to_docker() {
-    let service = updated(&extended_service(), &web(json!({})));
+    let service = update_service(&extended_service(), &web_spec(json!({})));
     let options = options(&service);
     assert_eq!(
         (container(&service).mounts.len(), options.tmpfs.len(), options.docker_socket),
@@ -115,10 +117,10 @@ fn minimal_spec_resets_only_fields_visible_to_docker() {
 fn client_revokes_only_grants_made_through_docker_api() {
     let grant = |service: &pb::Service| stored_spec(service).labels.get(DOCKER_API_LABEL).cloned();
     assert_eq!(inspect(&extended_service())["Labels"], json!({}));
-    let granted = created(&web(json!({ "Labels": { DOCKER_API_LABEL: "manage" } })));
-    let posted_back = updated(&granted, &inspect(&granted));
+    let granted = create_service(&web_spec(json!({ "Labels": { DOCKER_API_LABEL: "manage" } })));
+    let posted_back = update_service(&granted, &inspect(&granted));
     assert_eq!(grant(&posted_back).as_deref(), Some("manage"));
-    let revoked = updated(&posted_back, &web(json!({})));
+    let revoked = update_service(&posted_back, &web_spec(json!({})));
     assert_eq!(grant(&revoked), None);
     let before = previous_spec(&revoked, &to_docker_spec(&revoked, &[]), None, &[]).unwrap();
     assert_eq!(json!(before.spec.labels), json!({}));
@@ -126,20 +128,20 @@ fn client_revokes_only_grants_made_through_docker_api() {
 
 #[test]
 fn older_client_preserves_newer_fields() {
-    let service = created(&full_spec());
+    let service = create_service(&full_spec());
     let mut sent = full_spec();
-    let unknown = json!({
+    let newer_fields = json!({
         "OomScoreAdj": null,
         "Privileges": { "Seccomp": null, "AppArmor": null, "NoNewPrivileges": null },
         "Healthcheck": { "StartInterval": null },
         "Mounts": { "1": { "TmpfsOptions": { "Options": null } }, "5": { "VolumeOptions": { "Subpath": null } } },
     });
-    patch::apply(&mut sent["TaskTemplate"]["ContainerSpec"], &unknown);
+    patch::apply(&mut sent["TaskTemplate"]["ContainerSpec"], &newer_fields);
     assert_eq!(
         task(&apply_spec(&service, try_update(&service, &sent, 41).unwrap().spec)),
         task(&service)
     );
-    assert_eq!(container(&updated(&service, &sent)).mounts[3].subpath, "");
+    assert_eq!(container(&update_service(&service, &sent)).mounts[3].subpath, "");
 }
 
 #[test]
@@ -162,7 +164,7 @@ fn image_keeps_digest_until_client_changes_it() {
 
 #[test]
 fn clusterctl_change_invalidates_only_affected_patches() {
-    let mut service = created(&full_spec());
+    let mut service = create_service(&full_spec());
     let spec = service.spec.as_mut().unwrap();
     spec.replicas = 5;
     spec.task.as_mut().unwrap().constraints = vec!["node.labels.a==b".into()];
@@ -179,10 +181,10 @@ fn clusterctl_change_invalidates_only_affected_patches() {
 #[test]
 fn autoscaled_replicas_are_reported_but_not_stored() {
     let routing = Some(pb::Routing { scaling: Some(pb::Scaling::default()), routes: Vec::new() });
-    let service = pb::Service { routing, desired: 7, ..created(&full_spec()) };
+    let service = pb::Service { routing, desired: 7, ..create_service(&full_spec()) };
     assert_eq!(inspect(&service)["Mode"]["Replicated"]["Replicas"], 7);
-    for sent in [inspect(&service), web(json!({ "Mode": { "Replicated": {} } }))] {
-        assert_eq!(stored_spec(&updated(&service, &sent)).replicas, 3);
+    for sent in [inspect(&service), web_spec(json!({ "Mode": { "Replicated": {} } }))] {
+        assert_eq!(stored_spec(&update_service(&service, &sent)).replicas, 3);
     }
 }
 
@@ -192,16 +194,16 @@ fn previous_spec_reflects_any_kind_of_last_update() {
         let revision = Some(task(revision)).filter(|_| service.previous > 0);
         previous_spec(service, &to_docker_spec(service, &networks()), revision, &networks())
     };
-    let first = created(&web(json!({})));
+    let first = create_service(&web_spec(json!({})));
     assert!(previous_of(&first, &first).is_none());
     let mut sent = web_with_container(json!({ "Image": "web:2" }));
     sent["Labels"] = json!({ "a": "b" });
-    let second = updated(&first, &sent);
+    let second = update_service(&first, &sent);
     let before = previous_of(&second, &first).unwrap();
     assert_eq!((json!(before.spec), before.is_same_task), (inspect(&first), false));
 
     sent["Mode"] = json!({ "Replicated": { "Replicas": 4 } });
-    let mut scaled = updated(&second, &sent);
+    let mut scaled = update_service(&second, &sent);
     let before = previous_of(&scaled, &first).unwrap();
     assert_eq!((json!(before.spec), before.is_same_task), (inspect(&second), true));
     let rolled_back = with_refs(|refs| finish_rollback(before.spec, &scaled, &scaled, refs));
@@ -216,7 +218,8 @@ fn previous_spec_reflects_any_kind_of_last_update() {
 
 #[test]
 fn stack_image_label_names_running_image_after_rollback() {
-    let mut service = created(&web(json!({ "Labels": { STACK_IMAGE_LABEL: "web:2" } })));
+    let mut service =
+        create_service(&web_spec(json!({ "Labels": { STACK_IMAGE_LABEL: "web:2" } })));
     assert_eq!(inspect(&service)["Labels"][STACK_IMAGE_LABEL], "web:2");
     service.rollout = Some(pb::Rollout { kind: "rollback".into(), ..Default::default() });
     assert_eq!(inspect(&service)["Labels"][STACK_IMAGE_LABEL], "web:1");

@@ -6,7 +6,7 @@ use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::mount::Kind;
 use cluster_pb::types::v1::probe::Check;
 use cluster_values::amount::bytes;
-use cluster_wire::spec::STOP_GRACE_PERIOD_MS;
+use cluster_wire::spec::DEFAULT_STOP_GRACE_PERIOD_MS;
 
 use super::ms_to_nanos;
 use crate::ids;
@@ -21,7 +21,8 @@ pub fn container(
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     let mut labels = container.labels.clone();
     let open_stdin = labels.remove(OPEN_STDIN_LABEL).is_some();
-    let grace_period = container.stop_grace_period_ms.filter(|ms| *ms != STOP_GRACE_PERIOD_MS);
+    let grace_period =
+        container.stop_grace_period_ms.filter(|ms| *ms != DEFAULT_STOP_GRACE_PERIOD_MS);
     let mounts = container.mounts.iter().map(mount).chain(options.tmpfs.iter().map(tmpfs));
     Container {
         image: image(container),
@@ -39,7 +40,7 @@ pub fn container(
         tty: options.tty,
         open_stdin,
         read_only: container.read_only,
-        mounts: mounts.chain(options.docker_socket.iter().map(socket)).collect(),
+        mounts: mounts.chain(options.docker_socket.iter().map(socket_mount)).collect(),
         stop_grace_period: grace_period.map(ms_to_nanos),
         healthcheck: healthcheck(health, options.image_check),
         hosts: options.hosts.iter().map(|host| format!("{} {}", host.address, host.name)).collect(),
@@ -48,12 +49,12 @@ pub fn container(
             search: options.dns_search.clone(),
             options: options.dns_options.clone(),
         }),
-        secrets: files(options, pb::FileKind::Secret, |id, name, file| SecretUse {
+        secrets: file_references(options, pb::FileKind::Secret, |id, name, file| SecretUse {
             id,
             name,
             file,
         }),
-        configs: files(options, pb::FileKind::Config, |id, name, file| ConfigUse {
+        configs: file_references(options, pb::FileKind::Config, |id, name, file| ConfigUse {
             id,
             name,
             file,
@@ -148,7 +149,7 @@ fn healthcheck(health: Option<&pb::Health>, times: Option<pb::CheckTimes>) -> Op
 }
 
 /// Converts the secrets or configs that are mounted as files. Any that are passed as environment variables are omitted.
-fn files<T>(
+fn file_references<T>(
     options: &pb::ContainerOptions,
     kind: pb::FileKind,
     build: impl Fn(String, String, Option<File>) -> T,
@@ -207,7 +208,7 @@ fn tmpfs(mount: &pb::TmpfsMount) -> Mount {
     Mount { kind, target, read_only, tmpfs_options: non_empty(converted), ..Default::default() }
 }
 
-fn socket(socket: &pb::DockerSocket) -> Mount {
+fn socket_mount(socket: &pb::DockerSocket) -> Mount {
     Mount {
         kind: "bind".into(),
         source: model::DockerSocket::DEFAULT_TARGET.into(),

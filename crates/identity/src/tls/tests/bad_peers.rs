@@ -38,7 +38,7 @@ async fn garbage_and_plain_http_are_rejected() {
         assert!(response.len() < 64, "{response:?}");
         assert!(!response.starts_with(b"HTTP"));
     }
-    let client = TlsClient::manager(&tls(member(&ca, Role::Admin, "root")));
+    let client = TlsClient::for_any_manager(&tls(member(&ca, Role::Admin, "root")));
     let channel =
         with_timeout(connect(&server.address, &client, &ChannelOptions::default())).await.unwrap();
     assert!(whoami(&channel).await.unwrap().starts_with("admin root"));
@@ -52,7 +52,7 @@ async fn idle_clients_cannot_exhaust_handshake_slots() {
     for _ in 0..6 {
         idle.push(TcpStream::connect(&server.address).await.unwrap());
     }
-    let client = TlsClient::manager(&tls(member(&ca, Role::Admin, "root")));
+    let client = TlsClient::for_any_manager(&tls(member(&ca, Role::Admin, "root")));
     let options =
         ChannelOptions { connect_timeout: Duration::from_secs(10), ..ChannelOptions::default() };
     let started = Instant::now();
@@ -118,7 +118,7 @@ async fn start_stub_server(bytes: &'static [u8]) -> String {
 #[tokio::test]
 async fn non_cluster_endpoints_have_specific_errors() {
     let ca = ca("clusterone");
-    let client = TlsClient::manager(&tls(member(&ca, Role::Admin, "root")));
+    let client = TlsClient::for_any_manager(&tls(member(&ca, Role::Admin, "root")));
     let joiner = TlsClient::pinned(ca.digest()).unwrap();
     let short_timeout =
         ChannelOptions { connect_timeout: Duration::from_millis(300), ..ChannelOptions::default() };
@@ -161,7 +161,7 @@ async fn shutdown_refuses_new_connections_and_awaits_handshakes() {
     let server = TlsServer::new(&tls(member(&ca, Role::Manager, "m1")), AlpnProtocol::Grpc);
     let mut incoming = serve_tls_until(listener, server, shutdown);
     // Once the second client has completed its handshake, the idle first client must have been accepted too.
-    let client = TlsClient::manager(&tls(member(&ca, Role::Admin, "root")));
+    let client = TlsClient::for_any_manager(&tls(member(&ca, Role::Admin, "root")));
     let mut idle_client = TcpStream::connect(&address).await.unwrap();
     let target = address.clone();
     let dial_task = tokio::spawn(async move { client.dial(&target, HANG_TIMEOUT).await.is_ok() });

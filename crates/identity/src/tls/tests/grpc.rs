@@ -6,7 +6,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::{start_server, tls, whoami, with_timeout};
-use crate::testing::{DAY, ca, error_chain, member, member_signed_ago, member_signed_ahead};
+use crate::testing::{
+    DAY, ca, error_chain, member, member_issued_in_future, member_issued_in_past,
+};
 use crate::{
     AlpnProtocol, CaDigest, ChannelOptions, ConnectError, Identity, PinnedCa, Role, TlsClient,
     TlsError, connect, connect_lazy, find_connect_error,
@@ -23,7 +25,7 @@ async fn server_identifies_clients_of_every_role() {
     for role in [Role::Manager, Role::Worker, Role::Admin] {
         let identity = member(&ca, role, "n1");
         let expected = format!("{role} n1 clusterone {}", identity.not_after().unwrap());
-        let client = TlsClient::manager(&tls(identity));
+        let client = TlsClient::for_any_manager(&tls(identity));
         let options = ChannelOptions::default();
         let channel = with_timeout(connect(&server.address, &client, &options)).await.unwrap();
         assert_eq!(whoami(&channel).await.unwrap(), expected);
@@ -37,7 +39,7 @@ async fn server_identifies_clients_of_every_role() {
 async fn prefetched_bytes_reach_the_caller() {
     let ca = ca("clusterone");
     let server = start_server(&tls(member(&ca, Role::Manager, "m1"))).await;
-    let client = TlsClient::manager(&tls(member(&ca, Role::Worker, "w1")));
+    let client = TlsClient::for_any_manager(&tls(member(&ca, Role::Worker, "w1")));
     let mut stream = client.dial(&server.address, super::HANG_TIMEOUT).await.unwrap();
     let mut header = [0; 9];
     for byte in &mut header {
@@ -58,9 +60,9 @@ async fn manager_with_unexpected_node_id_is_rejected() {
     let server = start_server(&tls(member(&ca, Role::Manager, "m1"))).await;
     let identity = tls(member(&ca, Role::Manager, "m2"));
     let options = ChannelOptions::default();
-    let right = TlsClient::manager_node(&identity, "m1");
+    let right = TlsClient::for_manager(&identity, "m1");
     with_timeout(connect(&server.address, &right, &options)).await.unwrap();
-    let error = dial_error(&server.address, &TlsClient::manager_node(&identity, "m3")).await;
+    let error = dial_error(&server.address, &TlsClient::for_manager(&identity, "m3")).await;
     assert!(matches!(error, ConnectError::WrongPeer { .. }), "{error:?}");
     assert!(error.to_string().contains("is not the manager m3"), "{error}");
 }
@@ -94,7 +96,8 @@ async fn joining_node_accepts_only_pinned_ca_managers() {
     let worker = start_server(&tls(member(&one, Role::Worker, "w1"))).await;
     let error = dial_error(&worker.address, &joiner).await;
     assert!(matches!(error, ConnectError::WrongPeer { .. }), "{error:?}");
-    let expired = start_server(&tls(member_signed_ago(&one, Role::Manager, "m2", 3 * DAY))).await;
+    let expired =
+        start_server(&tls(member_issued_in_past(&one, Role::Manager, "m2", 3 * DAY))).await;
     let error = dial_error(&expired.address, &joiner).await;
     assert!(matches!(error, ConnectError::PeerExpired { .. }), "{error:?}");
     assert_eq!(joiner.pinned_ca(), None);
@@ -117,12 +120,13 @@ async fn foreign_leaf_with_pinned_root_is_rejected() {
 async fn server_of_another_cluster_is_reported() {
     let server = start_server(&tls(member(&ca("clusterone"), Role::Manager, "m1"))).await;
     let foreign = tls(member(&ca("clustertwo"), Role::Admin, "root"));
-    let error = dial_error(&server.address, &TlsClient::manager(&foreign)).await;
+    let error = dial_error(&server.address, &TlsClient::for_any_manager(&foreign)).await;
     assert!(matches!(error, ConnectError::OtherCluster { .. }), "{error:?}");
     assert!(!error.is_retryable());
     // The same cause can be extracted from a failed request on a lazy channel.
     let options = ChannelOptions::default();
-    let lazy = connect_lazy(&server.address, &TlsClient::manager(&foreign), &options).unwrap();
+    let lazy =
+        connect_lazy(&server.address, &TlsClient::for_any_manager(&foreign), &options).unwrap();
     let error = whoami(&lazy).await.unwrap_err();
     let found = find_connect_error(&error);
     assert!(matches!(found, Some(ConnectError::OtherCluster { .. })), "{}", error_chain(&error));
@@ -141,24 +145,26 @@ async fn foreign_client_certificate_is_rejected() {
     let foreign = member(&two, Role::Admin, "root");
     let foreign =
         Identity { ca_pem: one.cert_pem().into(), cluster_id: "clusterone".into(), ..foreign };
-    let error = dial_error(&server.address, &TlsClient::manager(&tls(foreign))).await;
-    assert!(matches!(error, ConnectError::RejectedIssuer { .. }), "{error:?}");
+    let error = dial_error(&server.address, &TlsClient::for_any_manager(&tls(foreign))).await;
+    assert!(matches!(error, ConnectError::LocalCertIssuerRejected { .. }), "{error:?}");
 }
 
 #[tokio::test]
 async fn expired_or_future_server_certificate_is_reported() {
     let ca = ca("clusterone");
-    let client = TlsClient::manager(&tls(member(&ca, Role::Worker, "w1")));
-    let expired = start_server(&tls(member_signed_ago(&ca, Role::Manager, "m1", 3 * DAY))).await;
+    let client = TlsClient::for_any_manager(&tls(member(&ca, Role::Worker, "w1")));
+    let expired =
+        start_server(&tls(member_issued_in_past(&ca, Role::Manager, "m1", 3 * DAY))).await;
     let error = dial_error(&expired.address, &client).await;
     assert!(matches!(error, ConnectError::PeerExpired { .. }), "{error:?}");
-    let early = start_server(&tls(member_signed_ahead(&ca, Role::Manager, "m1", 2 * DAY))).await;
+    let early =
+        start_server(&tls(member_issued_in_future(&ca, Role::Manager, "m1", 2 * DAY))).await;
     let error = dial_error(&early.address, &client).await;
     assert!(matches!(error, ConnectError::PeerNotYetValid { .. }), "{error:?}");
     assert!(error.to_string().contains("clock"), "{error}");
     // Backdating covers half an hour of clock skew, but not two hours.
     let skew = std::time::Duration::from_secs(1800);
-    let server = start_server(&tls(member_signed_ahead(&ca, Role::Manager, "m1", skew))).await;
+    let server = start_server(&tls(member_issued_in_future(&ca, Role::Manager, "m1", skew))).await;
     with_timeout(connect(&server.address, &client, &ChannelOptions::default())).await.unwrap();
 }
 
@@ -166,11 +172,11 @@ async fn expired_or_future_server_certificate_is_reported() {
 async fn client_detects_own_expired_or_future_certificate() {
     let ca = ca("clusterone");
     let server = start_server(&tls(member(&ca, Role::Manager, "m1"))).await;
-    let expired = tls(member_signed_ago(&ca, Role::Worker, "w1", 3 * DAY));
-    let error = dial_error(&server.address, &TlsClient::manager(&expired)).await;
+    let expired = tls(member_issued_in_past(&ca, Role::Worker, "w1", 3 * DAY));
+    let error = dial_error(&server.address, &TlsClient::for_any_manager(&expired)).await;
     assert!(matches!(error, ConnectError::LocalCertExpired { .. }), "{error:?}");
-    let early = tls(member_signed_ahead(&ca, Role::Worker, "w1", 2 * DAY));
-    let error = dial_error(&server.address, &TlsClient::manager(&early)).await;
+    let early = tls(member_issued_in_future(&ca, Role::Worker, "w1", 2 * DAY));
+    let error = dial_error(&server.address, &TlsClient::for_any_manager(&early)).await;
     assert!(matches!(error, ConnectError::LocalCertNotYetValid { .. }), "{error:?}");
 }
 
@@ -180,8 +186,8 @@ async fn server_rejects_expired_or_future_client_certificate() {
     let ca = ca("clusterone");
     let server = start_server(&tls(member(&ca, Role::Manager, "m1"))).await;
     for identity in [
-        member_signed_ago(&ca, Role::Admin, "root", 3 * DAY),
-        member_signed_ahead(&ca, Role::Admin, "root", 2 * DAY),
+        member_issued_in_past(&ca, Role::Admin, "root", 3 * DAY),
+        member_issued_in_future(&ca, Role::Admin, "root", 2 * DAY),
     ] {
         let config = tls(identity).loaded().client_config(AlpnProtocol::Grpc);
         let name = ServerName::try_from("manager.clusterone.cluster.internal").unwrap();
@@ -189,7 +195,7 @@ async fn server_rejects_expired_or_future_client_certificate() {
         let mut stream = with_timeout(TlsConnector::from(config).connect(name, tcp)).await.unwrap();
         let error = with_timeout(stream.read_u8()).await.unwrap_err();
         let error = ConnectError::from_tls(&server.address, "a manager", false, error);
-        assert!(matches!(error, ConnectError::RejectedValidity { .. }), "{error:?}");
+        assert!(matches!(error, ConnectError::LocalCertDatesRejected { .. }), "{error:?}");
     }
 }
 
@@ -197,7 +203,7 @@ async fn server_rejects_expired_or_future_client_certificate() {
 async fn worker_cannot_impersonate_a_manager() {
     let ca = ca("clusterone");
     let server = start_server(&tls(member(&ca, Role::Worker, "w1"))).await;
-    let client = TlsClient::manager(&tls(member(&ca, Role::Admin, "root")));
+    let client = TlsClient::for_any_manager(&tls(member(&ca, Role::Admin, "root")));
     let error = dial_error(&server.address, &client).await;
     assert!(matches!(error, ConnectError::WrongPeer { .. }), "{error:?}");
     assert!(error.to_string().contains("is not a manager of cluster clusterone"), "{error}");
@@ -209,7 +215,7 @@ async fn replaced_identity_affects_only_new_connections() {
     let server_identity = tls(member(&ca, Role::Manager, "m1"));
     let server = start_server(&server_identity).await;
     let identity = tls(member(&ca, Role::Worker, "w1"));
-    let client = TlsClient::manager(&identity);
+    let client = TlsClient::for_any_manager(&identity);
     let options = ChannelOptions::default();
     let before = with_timeout(connect(&server.address, &client, &options)).await.unwrap();
     let first = whoami(&before).await.unwrap();

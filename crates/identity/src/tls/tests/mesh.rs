@@ -59,10 +59,9 @@ async fn moved_connection_outlives_its_original_runtime() {
         })
     });
     let address = address.recv().unwrap();
-    let client_task =
-        tokio::spawn(
-            async move { round_trip(&address, &TlsClient::mesh(&tls(client), "w1")).await },
-        );
+    let client_task = tokio::spawn(async move {
+        round_trip(&address, &TlsClient::for_mesh_peer(&tls(client), "w1")).await
+    });
     let accepted = tokio::task::spawn_blocking(move || accept_thread.join().unwrap());
     let mut connection = with_timeout(accepted).await.unwrap();
     with_timeout(exchange(&mut connection)).await.unwrap();
@@ -74,7 +73,7 @@ async fn sessions_resume_until_the_identity_changes() {
     let ca = ca("clusterone");
     let server = tls(member(&ca, Role::Worker, "w1"));
     let (address, task) = start_echo_server(&server).await;
-    let client = TlsClient::mesh(&tls(member(&ca, Role::Worker, "w2")), "w1");
+    let client = TlsClient::for_mesh_peer(&tls(member(&ca, Role::Worker, "w2")), "w1");
     assert!(!round_trip(&address, &client).await);
     assert!(round_trip(&address, &client).await);
     assert!(round_trip(&address, &client).await);
@@ -90,13 +89,15 @@ async fn server_with_wrong_id_or_role_is_rejected() {
     let ca = ca("clusterone");
     let identity = tls(member(&ca, Role::Worker, "w2"));
     let (address, task) = start_echo_server(&tls(member(&ca, Role::Worker, "w1"))).await;
-    let error = TlsClient::mesh(&identity, "w3").dial(&address, HANG_TIMEOUT).await.err().unwrap();
+    let error =
+        TlsClient::for_mesh_peer(&identity, "w3").dial(&address, HANG_TIMEOUT).await.err().unwrap();
     assert!(matches!(error, ConnectError::WrongPeer { .. }), "{error:?}");
-    assert!(!round_trip(&address, &TlsClient::mesh_any(&identity)).await);
+    assert!(!round_trip(&address, &TlsClient::for_any_mesh_peer(&identity)).await);
     task.abort();
     // This certificate has the expected node name, but the manager role.
     let (address, task) = start_echo_server(&tls(member(&ca, Role::Manager, "w1"))).await;
-    let error = TlsClient::mesh(&identity, "w1").dial(&address, HANG_TIMEOUT).await.err().unwrap();
+    let error =
+        TlsClient::for_mesh_peer(&identity, "w1").dial(&address, HANG_TIMEOUT).await.err().unwrap();
     assert!(matches!(error, ConnectError::WrongPeer { .. }), "{error:?}");
     task.abort();
 }
@@ -105,7 +106,7 @@ async fn server_with_wrong_id_or_role_is_rejected() {
 async fn mesh_port_rejects_a_manager_client() {
     let ca = ca("clusterone");
     let (address, task) = start_echo_server(&tls(member(&ca, Role::Worker, "w1"))).await;
-    let manager = TlsClient::mesh(&tls(member(&ca, Role::Manager, "m1")), "w1");
+    let manager = TlsClient::for_mesh_peer(&tls(member(&ca, Role::Manager, "m1")), "w1");
     let mut stream = manager.dial(&address, HANG_TIMEOUT).await.unwrap();
     let mut buffer = [0; 1];
     let read = with_timeout(stream.read(&mut buffer)).await;
@@ -118,12 +119,16 @@ async fn wrong_cluster_port_reports_protocol_mismatch() {
     let ca = ca("clusterone");
     let identity = tls(member(&ca, Role::Worker, "w1"));
     let (mesh, task) = start_echo_server(&identity).await;
-    let error = TlsClient::manager(&identity).dial(&mesh, HANG_TIMEOUT).await.err().unwrap();
+    let error =
+        TlsClient::for_any_manager(&identity).dial(&mesh, HANG_TIMEOUT).await.err().unwrap();
     assert!(matches!(error, ConnectError::WrongProtocol { .. }), "{error:?}");
     task.abort();
     let grpc = start_server(&tls(member(&ca, Role::Worker, "w1"))).await;
-    let error =
-        TlsClient::mesh(&identity, "w1").dial(&grpc.address, HANG_TIMEOUT).await.err().unwrap();
+    let error = TlsClient::for_mesh_peer(&identity, "w1")
+        .dial(&grpc.address, HANG_TIMEOUT)
+        .await
+        .err()
+        .unwrap();
     assert!(matches!(error, ConnectError::WrongProtocol { .. }), "{error:?}");
 }
 
@@ -148,7 +153,7 @@ async fn ca_rotation_keeps_connectivity_then_distrusts_old_ca() {
     }
     let dial = async |from: &TlsIdentity, to: usize| {
         let node = ["w1", "w2", "w3"][to];
-        let client = TlsClient::mesh(from, node);
+        let client = TlsClient::for_mesh_peer(from, node);
         let stream = client.dial(&servers[to].0, HANG_TIMEOUT).await.ok();
         // In TLS 1.3, a client learns of a rejection only on its first read.
         match stream {
@@ -169,7 +174,7 @@ async fn removed_worker_is_rejected_in_both_directions() {
     let ca = ca("clusterone");
     let (one, two) = (tls(member(&ca, Role::Worker, "w1")), tls(member(&ca, Role::Worker, "w2")));
     let (address, _task) = start_echo_server(&one).await;
-    let client = TlsClient::mesh(&two, "w1");
+    let client = TlsClient::for_mesh_peer(&two, "w1");
     assert!(!round_trip(&address, &client).await);
     one.set_denied_nodes(["w2".to_owned()].into());
     // A session ticket from before the removal does not bypass the deny list.

@@ -12,9 +12,9 @@ use super::windows::{ReceiveWindows, WindowDemand};
 
 pub struct Http2Body {
     stream: RecvStream,
-    demand: Option<WindowDemand>,
+    window_demand: Option<WindowDemand>,
     /// The declared `Content-Length`, which h2 enforces.
-    pub length: Option<u64>,
+    pub content_length: Option<u64>,
     pub responder: Http2Responder,
 }
 
@@ -26,11 +26,16 @@ impl Http2Body {
         responder: Http2Responder,
     ) -> Self {
         if stream.is_end_stream() {
-            return Self { stream, demand: None, length: Some(0), responder };
+            return Self { stream, window_demand: None, content_length: Some(0), responder };
         }
         let length =
             headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-        Self { stream, demand: Some(windows.add_upload(headers, length)), length, responder }
+        Self {
+            stream,
+            window_demand: Some(windows.add_upload(headers, length)),
+            content_length: length,
+            responder,
+        }
     }
 
     pub fn is_end_stream(&self) -> bool {
@@ -45,12 +50,13 @@ impl Http2Body {
             let trailers = ready!(self.stream.poll_trailers(cx)?);
             return Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))));
         };
-        if let Some(demand) = self.demand.as_ref() {
+        if let Some(demand) = self.window_demand.as_ref() {
             demand.record_consumed(data.len());
         }
         let _ = self.stream.flow_control().release_capacity(data.len());
-        // Release the window demand now, because the response may last for hours after the request body has ended.
-        self.demand.take_if(|_| self.stream.is_end_stream());
+        // Withdraw this upload's request for a larger flow-control window now, because the response may last for hours
+        // after the request body has ended.
+        self.window_demand.take_if(|_| self.stream.is_end_stream());
         Poll::Ready(Some(Ok(Frame::data(data))))
     }
 }

@@ -28,28 +28,28 @@ pub struct ResetLogger<'a> {
 struct FrameScanner {
     /// The first bytes of the current frame.
     prefix: [u8; RST_STREAM_BYTES],
-    filled: usize,
+    prefix_len: usize,
     payload_remaining: usize,
 }
 
 impl FrameScanner {
     /// Returns the number of `RST_STREAM` frames with `PROTOCOL_ERROR` that `bytes` completes.
-    fn scan(&mut self, mut bytes: &[u8]) -> usize {
+    fn count_protocol_errors(&mut self, mut bytes: &[u8]) -> usize {
         let mut resets = 0;
         loop {
             let skipped = self.payload_remaining.min(bytes.len());
             self.payload_remaining -= skipped;
             let Some((byte, rest)) = bytes[skipped..].split_first() else { return resets };
             bytes = rest;
-            self.prefix[self.filled] = *byte;
-            self.filled += 1;
+            self.prefix[self.prefix_len] = *byte;
+            self.prefix_len += 1;
             let [high, middle, low, kind, ..] = self.prefix;
-            if self.filled == FRAME_HEADER_BYTES && kind != RST_STREAM {
+            if self.prefix_len == FRAME_HEADER_BYTES && kind != RST_STREAM {
                 self.payload_remaining = u32::from_be_bytes([0, high, middle, low]) as usize;
-                self.filled = 0;
-            } else if self.filled == RST_STREAM_BYTES {
+                self.prefix_len = 0;
+            } else if self.prefix_len == RST_STREAM_BYTES {
                 resets += usize::from(self.prefix.ends_with(&PROTOCOL_ERROR));
-                self.filled = 0;
+                self.prefix_len = 0;
             }
         }
     }
@@ -90,8 +90,8 @@ impl AsyncWrite for ResetLogger<'_> {
         for slice in slices {
             let slice = &slice[..slice.len().min(remaining)];
             remaining -= slice.len();
-            for _ in 0..self.scanner.scan(slice) {
-                parse_error::log(
+            for _ in 0..self.scanner.count_protocol_errors(slice) {
+                parse_error::log_rejected_request(
                     self.client,
                     &[],
                     StatusCode::BAD_REQUEST,
@@ -127,7 +127,13 @@ mod tests {
             [&data_header(13)[..], &reset(1), &reset(8), &data_header(0), &reset(1)].concat();
         for size in 1..=frames.len() {
             let mut scanner = FrameScanner::default();
-            assert_eq!(frames.chunks(size).map(|slice| scanner.scan(slice)).sum::<usize>(), 1);
+            assert_eq!(
+                frames
+                    .chunks(size)
+                    .map(|slice| scanner.count_protocol_errors(slice))
+                    .sum::<usize>(),
+                1
+            );
         }
     }
 }

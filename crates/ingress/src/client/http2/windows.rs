@@ -19,8 +19,9 @@ use crate::memory::UploadBudget;
 
 /// The initial window size (RFC 9113, section 6.9.2).
 const DEFAULT_WINDOW: u32 = 65_535;
-/// Bytes that a connection must upload before its stream window grows. libcurl 7.88 sends a block twice if its socket
-/// buffer is full, and the kernel enlarges that buffer only as data is acknowledged.
+/// Bytes that a connection must upload before its stream window grows. libcurl 7.88 corrupts an upload by sending a
+/// block twice if its socket buffer is full. A small window keeps that buffer from filling until the kernel has
+/// enlarged it, which happens only as data is acknowledged.
 const WARM_UP_BYTES: u64 = 1 << 20;
 /// User agents that may use libcurl 7.88. Their stream window never grows, because the socket buffer may stay small.
 const SMALL_WINDOW_AGENTS: [&[u8]; 2] = [b"git/", b"curl/7.88."];
@@ -34,8 +35,8 @@ pub struct ReceiveWindows {
 
 #[derive(Default)]
 struct UploadCounters {
-    /// Total bytes that the open streams can buffer. With a smaller connection window, a stalled upload blocks the
-    /// other streams.
+    /// Total bytes that the open streams can buffer. The connection window should be this large, because otherwise a
+    /// stalled upload could use it up and block the other streams.
     demand: AtomicU64,
     consumed: AtomicU64,
 }

@@ -1,5 +1,5 @@
-//! Handlers for alert targets, mail settings and open alerts (troubles). The leader delivers the notifications: see
-//! `leader::alerts`.
+//! Handlers for alert targets, mail settings and open alerts, which the protocol calls *troubles*. The leader delivers
+//! the notifications: see `leader::alerts`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::context::ManagerContext;
 use crate::leader::alerts::channel::{
     AlertChannel, DeliveryConfig, DeliveryError, check_address, origin, parse_url,
 };
-use crate::leader::alerts::{Notification, change, planner_now};
+use crate::leader::alerts::{Notification, planner_now, propose_change};
 use crate::lookup;
 use crate::warnings::{self, WorkerMeasurements};
 
@@ -37,11 +37,12 @@ pub async fn list_alerts(
     let warnings =
         warnings::gather(context, &WorkerMeasurements::collect(context).await, request.stale)
             .await?;
-    let evaluation = context.background.run(move || list_open_alerts(&state, &warnings, now));
+    let evaluation =
+        context.background_executor.run(move || list_open_alerts(&state, &warnings, now));
     let open_alerts =
         evaluation.await.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
     let open_alerts = open_alerts.into_iter().map(|alert| {
-        let (object, warning) = WarningKind::split(&alert.object);
+        let (object, warning) = WarningKind::split_qualified(&alert.object);
         pb::Trouble {
             kind: alert.kind.name().to_owned(),
             object: object.to_owned(),
@@ -77,8 +78,8 @@ pub async fn create_alert_target(
 ) -> Result<pb::CreateAlertTargetResponse, ApiError> {
     let target = request.target.unwrap_or_default();
     let (name, spec) = (target.name.clone(), Box::new(spec_from_pb(target)?));
-    spec.check()?;
-    change(context, AlertChange::Create { name: name.clone(), spec }).await?;
+    spec.validate()?;
+    propose_change(context, AlertChange::Create { name: name.clone(), spec }).await?;
     tracing::info!(name, "alert target created");
     Ok(pb::CreateAlertTargetResponse {})
 }
@@ -87,7 +88,7 @@ pub async fn remove_alert_target(
     context: &ManagerContext,
     request: pb::RemoveAlertTargetRequest,
 ) -> Result<pb::RemoveAlertTargetResponse, ApiError> {
-    change(context, AlertChange::Remove { name: request.name.clone() }).await?;
+    propose_change(context, AlertChange::Remove { name: request.name.clone() }).await?;
     tracing::info!(name = request.name, "alert target removed");
     Ok(pb::RemoveAlertTargetResponse {})
 }
@@ -102,7 +103,7 @@ pub async fn test_alert_target(
         &state,
         &target.ok_or_else(|| ApiError::not_found("alert target", &name))?.spec,
     );
-    let notification = Notification::test(&state, &name, context.clock.now_ms());
+    let notification = Notification::new_test(&state, &name, context.clock.now_ms());
     let this_manager = lookup::cluster(&state)?.managers.get(&context.node_id);
     let manager = this_manager
         .map_or_else(|| context.node_id.to_string(), |this_manager| this_manager.name.clone());
@@ -121,8 +122,9 @@ pub async fn test_alert_target(
         Some(reason) => AlertChange::Failed { target: name, reason },
         None => AlertChange::Delivered { target: name, message: None },
     };
-    // Returning an error would make the client retry and send a second notification.
-    if let Err(failure) = change(context, outcome).await {
+    // A failure to record the outcome is only logged: an error would make the client retry and send a second
+    // notification.
+    if let Err(failure) = propose_change(context, outcome).await {
         tracing::debug!(reason = %failure, "failed to record the result of an alert target test");
     }
     Ok(pb::TestAlertTargetResponse { manager, failure: failure.unwrap_or_default() })
@@ -140,7 +142,7 @@ pub async fn update_mail_settings(
     let mail = MailChange { server, from, login, ca_pem };
     // Validate before proposing, so that a password in the server's URL never reaches the Raft log.
     context.read(false).await?.state.monitoring().alerts.mail.with_change(&mail)?;
-    change(context, AlertChange::SetMail(Box::new(mail))).await?;
+    propose_change(context, AlertChange::SetMail(Box::new(mail))).await?;
     tracing::info!("mail settings updated");
     Ok(pb::UpdateMailSettingsResponse {})
 }

@@ -55,8 +55,8 @@ pub async fn get_cluster(
         snapshot_keep: cluster.upkeep.snapshot_keep,
         warnings: [
             listed.warnings,
-            routes::node_warnings(state),
-            route_certificates::warnings(state, context.clock.date_ms()),
+            routes::ingress_node_warnings(state),
+            route_certificates::warnings(state, context.clock.wall_clock_ms()),
         ]
         .concat(),
     })
@@ -89,7 +89,8 @@ pub async fn update_cluster(
     // Validate first, so that an invalid setting changes nothing.
     upkeep.check().map_err(ApiError::from)?;
     let mut version = request.version;
-    // The lease is changed first, because it is rejected if it is invalid or a manager is too old to support it.
+    // The lease is changed first: that command is rejected if the value is invalid or a manager is too old, and no
+    // other setting has then been changed.
     if let Some(lease_ms) = request.lease_ms.filter(|lease_ms| *lease_ms != cluster.lease_ms) {
         (version, _) = context.propose(Command::SetLease { version, lease_ms }).await?;
         tracing::info!(lease_ms, "cluster updated");
@@ -147,7 +148,7 @@ pub async fn get_token(
 /// Returns the hash of the state. The result is cached by log index, and only one hash is computed at a time.
 async fn state_hash(context: &ManagerContext, view: &StateView) -> Result<String, ApiError> {
     let cached = || {
-        let cache = lock(&context.computations.state_hash);
+        let cache = lock(&context.computations.state_hash_cache);
         cache
             .as_ref()
             .filter(|(index, _)| *index == view.applied_index)
@@ -157,7 +158,7 @@ async fn state_hash(context: &ManagerContext, view: &StateView) -> Result<String
         return Ok(hash);
     }
     let internal = |text: String| ApiError::new(Code::Internal, text);
-    let permit = context.computations.encodings.clone().acquire_owned().await;
+    let permit = context.computations.encoding_permits.clone().acquire_owned().await;
     let _permit = permit.map_err(|error| internal(error.to_string()))?;
     let state = view.state.clone();
     let hashing = cluster_daemon::run_blocking(move || cluster_archive::state_hash(&state));
@@ -165,6 +166,6 @@ async fn state_hash(context: &ManagerContext, view: &StateView) -> Result<String
         .await
         .map_err(|error| internal(error.to_string()))?
         .map_err(|error| internal(error_chain(&error)))?;
-    *lock(&context.computations.state_hash) = Some((view.applied_index, hash.clone()));
+    *lock(&context.computations.state_hash_cache) = Some((view.applied_index, hash.clone()));
     Ok(hash)
 }

@@ -27,8 +27,8 @@ use crate::context::ManagerContext;
 
 /// Maximum number of connections of all tasks through one manager.
 const CONNECTIONS_MAX: usize = 6144;
-/// Maximum number of connections of one task. It exceeds the worker's limit, because the manager learns of a closed
-/// connection later.
+/// Maximum number of connections of one task. It is higher than the worker's own limit, because the manager still
+/// counts a connection for a moment after the worker has closed it.
 const TASK_CONNECTIONS_MAX: usize = 768;
 /// Number of connections reserved for tasks that have at most [`LIGHT_TASK_CONNECTIONS`], so that log collectors cannot
 /// lock out a proxy that only discovers services.
@@ -75,7 +75,7 @@ impl DockerSockets {
         let grants = Arc::new(TaskGrants { raft: self.context.raft.clone(), node, task });
         let service =
             grants.service_name().map_err(|reason| ApiError::new(Code::NotNow, reason))?;
-        let connection = Arc::new(TaskConnection::new(self.socket(&grants)?));
+        let connection = Arc::new(TaskConnection::new(self.get_or_create_socket(&grants)?));
         let context = self.context.with_user(&format!("the service {service}"));
         let caller = CallerContext { control: Arc::new(Calls { context, grants: Some(grants) }) };
         let (engine, (sender, responses)) = (self.engine.clone(), mpsc::channel(1));
@@ -94,14 +94,14 @@ impl DockerSockets {
                 _ = serving => {}
                 () = forward_requests(first.data, requests, writer) => {}
                 () = sender.closed() => {}
-                () = connection.revoked() => {}
+                () = connection.wait_for_revocation() => {}
             }
             drop(permit);
         });
         Ok(ReceiverStream::new(responses))
     }
 
-    fn socket(&self, grants: &Arc<TaskGrants>) -> Result<Arc<TaskSocket>, ApiError> {
+    fn get_or_create_socket(&self, grants: &Arc<TaskGrants>) -> Result<Arc<TaskSocket>, ApiError> {
         let mut sockets = lock(&self.sockets);
         match sockets.get(&grants.task).and_then(Weak::upgrade) {
             Some(socket) => {

@@ -2,9 +2,9 @@
 //!
 //! This manager logs the user, command, task and time of each exec, but not the values of environment variables.
 //!
-//! *Flow*: the client's stream is relayed to the manager that holds the worker's session (`dispatch/exec.rs`).
-//! `worker/src/exec.rs` opens a separate connection for it, so a slow client delays only itself, and starts the process
-//! through the shim.
+//! *Flow*: the client's stream is relayed to the manager that holds the worker's session (`dispatch/exec.rs`). The
+//! worker (`worker/src/exec.rs`) opens a separate connection for each exec, so that a slow client delays no other
+//! traffic, and starts the process through the shim.
 
 use std::time::Duration;
 
@@ -179,7 +179,8 @@ fn find_task_by_id<'a>(state: &'a State, id: &str, text: &str) -> Result<&'a Tas
     Err(ApiError::new(Code::NotNow, format!("task `{text}` does not run")))
 }
 
-/// A starting task may already have a running container: a failing check may be the reason that it is still starting.
+/// Whether the task may have a running container. That includes a starting task, which may only be waiting for a check
+/// to pass.
 fn may_have_container(task: &Task) -> bool {
     task.node.is_some()
         && matches!(task.status.state, ObservedState::Starting | ObservedState::Running)

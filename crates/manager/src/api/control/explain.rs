@@ -35,12 +35,12 @@ fn build_response(
     now_ms: u64,
 ) -> Result<pb::ExplainResponse, ApiError> {
     let state = &view.state;
-    let (service, only_slot) = find_subject(state, object)?;
+    let (service, only_slot) = find_service_and_slot(state, object)?;
     let mut tasks: Vec<&Task> = state.tasks_of_service(service.id).collect();
     tasks.retain(|task| only_slot.is_none_or(|slot| task.slot == slot));
     let mut slots: Vec<Vec<&Task>> =
         tasks.chunk_by(|a, b| a.slot == b.slot).map(<[&Task]>::to_vec).collect();
-    // Slots without a serving task come first, because they are the reason for the request.
+    // Slots without a serving task come first, so that the truncation below keeps the slots that need an explanation.
     slots.sort_by_key(|tasks| tasks.iter().any(|task| task.is_serving()));
     let mut remarks = service_remarks(state, service, now_ms);
     if slots.len() > SLOTS_MAX {
@@ -64,7 +64,10 @@ fn build_response(
 }
 
 /// Resolves `text` to a service, and also to a slot if it names a slot or a task.
-fn find_subject<'a>(state: &'a State, text: &str) -> Result<(&'a Service, Option<u32>), ApiError> {
+fn find_service_and_slot<'a>(
+    state: &'a State,
+    text: &str,
+) -> Result<(&'a Service, Option<u32>), ApiError> {
     let not_found = match lookup::service(state, text) {
         Ok(service) => return Ok((service, None)),
         Err(failure) if failure.code != Code::NotFound => return Err(failure),
@@ -111,11 +114,11 @@ fn explain_slot(
     let earlier = tasks.iter().filter(|task| Some(task.id) != id);
     pb::SlotExplanation {
         slot: current.map_or(0, |task| task.slot),
-        task: current.map(|task| encoder.task(task)),
+        task: current.map(|task| encoder.encode(task)),
         verdict: explanation.verdict,
         obstacles: obstacles.collect(),
         remedies: explanation.remedies,
-        history: earlier.map(|task| encoder.task(task)).collect(),
+        history: earlier.map(|task| encoder.encode(task)).collect(),
     }
 }
 

@@ -21,7 +21,7 @@ pub async fn set_hook(
     let name = &service.spec.name;
     let before = service.routed.as_ref().and_then(|routed| routed.hook_digest.clone());
     let reject = |message: String| Err(ApiError::new(Code::NotNow, message).about_service());
-    let (url, digest) = match origin(service) {
+    let (url, digest) = match hook_base_url(service) {
         _ if request.remove && before.is_none() => return Ok(pb::SetHookResponse::default()),
         _ if request.remove => (String::new(), None),
         None => {
@@ -49,7 +49,7 @@ pub async fn set_hook(
 }
 
 /// Returns the scheme and host of the service's best route. HTTPS is preferred, and wildcard hosts are skipped.
-fn origin(service: &Service) -> Option<String> {
+fn hook_base_url(service: &Service) -> Option<String> {
     let without_wildcard = service.routes().iter().filter(|route| !route.host.starts_with('*'));
     let route: &Route =
         without_wildcard.min_by_key(|route| (!route.is_https(), route.redirect.is_some()))?;

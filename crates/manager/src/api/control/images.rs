@@ -40,13 +40,13 @@ const CONCURRENT_LOADS_MAX: usize = 8;
 /// Pins the image's tag to its current digest, so that all tasks of the revision run the same image. Returns a warning
 /// for the user if the tag cannot be resolved, or if nodes have loaded different images for it.
 pub async fn pin_digest(context: &ManagerContext, spec: &mut ServiceSpec) -> Option<String> {
-    try_pin(context, spec).await.unwrap_or_else(|error| {
+    try_pin_digest(context, spec).await.unwrap_or_else(|error| {
         Some(format!("{error}; each worker takes what the tag leads to, which may differ"))
     })
 }
 
 /// Like [`pin_digest`], but a failed lookup is an error instead of a warning.
-pub async fn try_pin(
+pub async fn try_pin_digest(
     context: &ManagerContext,
     spec: &mut ServiceSpec,
 ) -> Result<Option<String>, String> {
@@ -77,7 +77,8 @@ pub async fn try_pin(
     }
 }
 
-/// Like [`pin_digest`], for an update. An unchanged image keeps its digest unless `resolve_tag` is set.
+/// Like [`pin_digest`], for an update. An unchanged image keeps its digest unless `resolve_tag` is set. With
+/// `keep_tag`, no new digest is looked up.
 pub async fn pin_digest_on_update(
     context: &ManagerContext,
     id: ServiceId,
@@ -228,13 +229,13 @@ pub async fn load_images(
     let mut node = None;
     while let Some(message) = request.message().await.map_err(upload_error)? {
         let node_name = node.get_or_insert(message.node);
-        if incoming.bytes == 0 {
+        if incoming.received_bytes == 0 {
             // Reject an unknown node name before the archive is uploaded.
             target_nodes(&context.raft.view().state, node_name)?;
         }
         incoming.write(&message.chunk)?;
     }
-    if incoming.bytes == 0 {
+    if incoming.received_bytes == 0 {
         return Err(ApiError::new(Code::InvalidField, "the archive is empty"));
     }
     let view = context.read(false).await?;
@@ -249,8 +250,8 @@ pub async fn load_images(
     Ok(ReceiverStream::new(responses))
 }
 
-/// Rejects the removal of an image that a service needs. A loaded image is in no registry, so without any copy the
-/// service could neither start again nor roll back to it.
+/// Rejects the removal of an image that a service needs. An image that was loaded from an archive cannot be pulled
+/// again, so after its removal from all nodes the service could neither restart nor roll back.
 fn reject_if_in_use(state: &State, image: &str) -> Result<(), ApiError> {
     let Ok(reference) = image_name::parse(image) else { return Ok(()) };
     let uses = |service: &Service, revision: u32| {

@@ -7,7 +7,7 @@ use cluster_model::constraint::Constraint;
 use cluster_model::ingress::{AcmeBinding, IngressChange, IngressSettingsChange};
 use cluster_pb::control::v1 as pb;
 use cluster_wire::ApiError;
-use cluster_wire::ingress::ranges_from_pb;
+use cluster_wire::ingress::ip_ranges_from_pb;
 
 use super::routes;
 use crate::context::ManagerContext;
@@ -42,11 +42,11 @@ pub async fn update_ingress_settings(
     context: &ManagerContext,
     request: pb::UpdateIngressSettingsRequest,
 ) -> Result<pb::UpdateIngressSettingsResponse, ApiError> {
-    let change = decode(request)?;
+    let change = settings_change_from_pb(request)?;
     let trusts_all = change.trusted_proxies.iter().flatten().any(|range| range.prefix_len() == 0);
     context.propose(Command::ChangeIngress(IngressChange::Settings(Box::new(change)))).await?;
     tracing::info!("ingress settings changed");
-    let mut warnings = routes::node_warnings(&context.raft.view().state);
+    let mut warnings = routes::ingress_node_warnings(&context.raft.view().state);
     if trusts_all {
         let risk =
             "every address is a trusted proxy, so visitors can claim any address and pass `allow`";
@@ -57,7 +57,7 @@ pub async fn update_ingress_settings(
 
 /// Validates the ACME CA and account binding while the user can still get an error. The leader would only detect a
 /// problem at the next certificate order.
-fn check_acme_files(request: &pb::UpdateIngressSettingsRequest) -> Result<(), ApiError> {
+fn check_acme_ca_and_binding(request: &pb::UpdateIngressSettingsRequest) -> Result<(), ApiError> {
     if let Some(ca) = request.acme_ca.as_ref().filter(|ca| !ca.is_empty()) {
         trusted_roots(ca).map_err(|error| ApiError::invalid_field("acme_ca", error))?;
     }
@@ -72,14 +72,16 @@ fn check_acme_files(request: &pb::UpdateIngressSettingsRequest) -> Result<(), Ap
     Ok(())
 }
 
-fn decode(request: pb::UpdateIngressSettingsRequest) -> Result<IngressSettingsChange, ApiError> {
-    check_acme_files(&request)?;
+fn settings_change_from_pb(
+    request: pb::UpdateIngressSettingsRequest,
+) -> Result<IngressSettingsChange, ApiError> {
+    check_acme_ca_and_binding(&request)?;
     let constraint = |text: &String| match text.parse::<Constraint>() {
         Ok(constraint) => Ok(constraint.with_normalized_arch()),
         Err(error) => Err(ApiError::invalid_field("nodes", error)),
     };
     let proxies =
-        request.trusted_proxies.map(|list| ranges_from_pb("trusted_proxies", &list.items));
+        request.trusted_proxies.map(|list| ip_ranges_from_pb("trusted_proxies", &list.items));
     let nodes = request.nodes.map(|list| list.items.iter().map(constraint).collect());
     let binding = |eab: pb::AcmeBinding| AcmeBinding {
         key_id: eab.key_id,

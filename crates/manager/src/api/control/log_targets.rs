@@ -43,17 +43,18 @@ pub async fn create_log_target(
     tracing::info!(name, %address, "log target created");
 
     let state = context.raft.view().state;
-    let is_service =
+    let targets_cluster_service =
         state.monitoring().log_targets.get(&name).is_some_and(|target| target.is_service);
     let mut warnings = Vec::new();
-    if has_credentials && !address.is_tls && !is_service {
+    if has_credentials && !address.is_tls && !targets_cluster_service {
         warnings.push("credentials go to this target unencrypted; use https".to_owned());
     }
-    if !is_service && !address.host.contains(['.', ':']) && address.host != "localhost" {
+    if !targets_cluster_service && !address.host.contains(['.', ':']) && address.host != "localhost"
+    {
         let host = &address.host;
         warnings.push(format!("no service is called `{host}`, so workers look it up as a host"));
     }
-    if let older @ 1.. = older_nodes(&state).len() {
+    if let older @ 1.. = nodes_without_log_forwarding(&state).len() {
         warnings.push(format!("workers of an earlier release forward nothing ({older} here)"));
     }
     Ok(pb::CreateLogTargetResponse { warnings })
@@ -83,7 +84,11 @@ pub async fn list_log_targets(
         .iter()
         .map(|(name, target)| log_target_to_pb(state, name, target, &reports))
         .collect();
-    Ok(pb::ListLogTargetsResponse { targets, index, older_nodes: older_nodes(state) })
+    Ok(pb::ListLogTargetsResponse {
+        targets,
+        index,
+        older_nodes: nodes_without_log_forwarding(state),
+    })
 }
 
 async fn propose(context: &ManagerContext, change: LogTargetChange) -> Result<(), ApiError> {
@@ -108,8 +113,8 @@ pub async fn gather_reports<'a>(
     context: &ManagerContext,
     state: &'a State,
 ) -> BTreeMap<&'a str, LogReport> {
-    let requests = context.peers.others(state).map(async |manager| {
-        let mut peer = context.peers.shared(&manager.address).ok()?;
+    let requests = context.peers.other_managers(state).map(async |manager| {
+        let mut peer = context.peers.shared_client(&manager.address).ok()?;
         let request = peer.gather_log_reports(GatherLogReportsRequest {});
         Some(tokio::time::timeout(PEER_TIMEOUT, request).await.ok()?.ok()?.into_inner().nodes)
     });
@@ -157,7 +162,7 @@ fn log_target_to_pb(
 }
 
 /// Returns the names of the ready workers whose release is too old to forward logs.
-pub fn older_nodes(state: &State) -> Vec<String> {
+pub fn nodes_without_log_forwarding(state: &State) -> Vec<String> {
     let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
     let older = ready.filter(|node| !node.supports(ClusterVersion::V0_3));
     older.map(|node| node.name.clone()).collect()

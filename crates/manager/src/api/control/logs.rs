@@ -47,15 +47,15 @@ pub async fn run(
             let problem = "access logs cannot be searched; leave it out";
             return Err(ApiError::invalid_field("search", problem));
         }
-        cluster_wire::search::pattern(search)?;
-        request.follow &= search.until_ms == 0 || search.until_ms > context.clock.date_ms();
+        cluster_wire::search::compile_pattern(search)?;
+        request.follow &= search.until_ms == 0 || search.until_ms > context.clock.wall_clock_ms();
     }
     let view = context.read(false).await?;
     let state = &view.state;
     let mut notices = Vec::new();
     let subject = match request.task.as_str() {
         _ if !request.route.is_empty() => {
-            request.route = lookup::routed_host(state, &request.route)?;
+            request.route = lookup::exact_route_host(state, &request.route)?;
             notices.extend(down_ingress_notices(state));
             LogSubject::Route
         }
@@ -63,7 +63,8 @@ pub async fn run(
             .filter(|stack| !stack.is_finished(state))
             .ok_or_else(|| ApiError::not_found("stack", &request.stack))?,
         "" => {
-            let (service, note) = log_source(state, lookup::service(state, &request.service)?);
+            let (service, note) =
+                resolve_logged_service(state, lookup::service(state, &request.service)?);
             notices.extend(note);
             LogSubject::Service(service)
         }
@@ -75,17 +76,17 @@ pub async fn run(
         LogSubject::Task(id) => request.task = id.to_string(),
         LogSubject::Stack(_) | LogSubject::Route => {}
     }
-    let (lines, direct) = LogSources::new(request.follow);
-    notices.into_iter().for_each(|text| lines.notify(text));
-    let local = context.dispatch.logs.local_workers(&subject).into_iter().collect();
+    let (lines, live_lines) = LogSources::new(request.follow);
+    notices.into_iter().for_each(|text| lines.send_notice(text));
+    let local_workers = context.dispatch.logs.local_workers(&subject).into_iter().collect();
     let coverage = WorkerCoverage::new(
-        &subject.ready_nodes(state) - &local,
-        context.peers.others(state).count(),
+        &subject.ready_nodes(state) - &local_workers,
+        context.peers.other_managers(state).count(),
     );
     let scope = &context.dispatch.request_scope;
-    for manager in context.peers.others(state) {
+    for manager in context.peers.other_managers(state) {
         let (name, address) = (manager.name.clone(), manager.address.clone());
-        let (context, request, lines) = (context.clone(), request.clone(), lines.open());
+        let (context, request, lines) = (context.clone(), request.clone(), lines.add_source());
         let forwarding = forward_peer_logs(
             context,
             name,
@@ -102,7 +103,7 @@ pub async fn run(
         context.clone(),
         subject.clone(),
         request.clone(),
-        direct,
+        live_lines,
         merged_sender,
     );
     scope.spawn("add last lines", OnError::Log, merging);
@@ -119,12 +120,12 @@ pub async fn run(
 
 /// Returns the service whose logs are read, and a notice for the user. A scheduled service has no tasks of its own, so
 /// its latest job is used.
-fn log_source(state: &State, service: &Service) -> (ServiceId, Option<String>) {
+fn resolve_logged_service(state: &State, service: &Service) -> (ServiceId, Option<String>) {
     if service.spec.job.schedule.is_none() {
         return (service.id, None);
     }
     let name = &service.spec.name;
-    match state.children(service.id).max_by_key(|job| (job.created_at_ms, job.id)) {
+    match state.launched_jobs(service.id).max_by_key(|job| (job.created_at_ms, job.id)) {
         Some(job) => (job.id, Some(format!("{name} launched {} last", job.spec.name))),
         None => (service.id, Some(format!("{name} has launched nothing yet"))),
     }
@@ -148,7 +149,7 @@ async fn open_peer_stream(
     address: &str,
     request: &CollectLogsRequest,
 ) -> Option<Response<Streaming<pb::LogsResponse>>> {
-    let mut peer = context.peers.dedicated(address).ok()?;
+    let mut peer = context.peers.dedicated_client(address).ok()?;
     timeout(PEER_TIMEOUT, peer.collect_logs(request.clone())).await.ok()?.ok()
 }
 
@@ -170,18 +171,18 @@ async fn forward_peer_logs(
     let peer_request = CollectLogsRequest { request: Some(request.clone()), ..Default::default() };
     let is_unneeded = async {
         sleep(UNNEEDED_PEER_TIMEOUT).await;
-        coverage.is_complete().await
+        coverage.covers_all_workers().await
     };
     let opened = tokio::select! {
         opened = open_peer_stream(&context, &address, &peer_request) => opened,
         true = is_unneeded, if !follow => return,
     };
-    coverage.record(opened.as_ref().map(Response::metadata));
+    coverage.record_response(opened.as_ref().map(Response::metadata));
     let mut stream = match opened {
         Some(response) => response.into_inner(),
         None => {
             // A client that follows the logs also needs future tasks, which may run on that manager's workers.
-            if follow || !coverage.is_complete().await {
+            if follow || !coverage.covers_all_workers().await {
                 // The client may have disconnected.
                 let _ = lines.send(missing()).await;
             }

@@ -200,10 +200,10 @@ pub async fn remove_node(
         _ => failure,
     })?;
     tracing::info!(node_id = %id, "node removed");
-    let had_keys = view.state.node(id).is_some_and(|node| view.state.serves_routes(node));
-    let hosts = ingress::certificates(&view.state).into_keys().filter(|_| had_keys);
+    let had_route_keys = view.state.node(id).is_some_and(|node| view.state.serves_routes(node));
+    let hosts = ingress::certificates_in_use(&view.state).into_keys().filter(|_| had_route_keys);
     let certificates = hosts.take(LISTED_CERTIFICATES_MAX).map(str::to_owned).collect();
-    let set_aside = set_aside_on(&view.state, id);
+    let set_aside = set_aside_names_on_node(&view.state, id);
     Ok(pb::RemoveNodeResponse { id: id.to_string(), certificates, set_aside })
 }
 
@@ -217,7 +217,7 @@ fn data_loss_error(state: &State, node: NodeId) -> Option<ApiError> {
         match second.and_then(|second| Some((second, state.node(second.node)?))) {
             Some((second, other)) => {
                 let age = if second.state == CopyState::Current { "current" } else { "late" };
-                let down = if state.is_down(other.id) { ", which is down" } else { "" };
+                let down = if state.is_node_down(other.id) { ", which is down" } else { "" };
                 replicated
                     .push(format!("{volume}/{name} ({age} second copy on {}{down})", other.name));
             }
@@ -237,9 +237,9 @@ fn data_loss_error(state: &State, node: NodeId) -> Option<ApiError> {
     (!clauses.is_empty()).then(|| ApiError::new(Code::HasData, message))
 }
 
-/// Returns the names of the set-aside data on a node: earlier contents of a volume that were kept when they were
-/// replaced.
-fn set_aside_on(state: &cluster_model::State, node: NodeId) -> Vec<String> {
+/// Returns the names of the set-aside data on a node. Set-aside data is the earlier content of a volume, kept when that
+/// content was replaced.
+fn set_aside_names_on_node(state: &cluster_model::State, node: NodeId) -> Vec<String> {
     const NAMES_MAX: usize = 1000;
     let mut names = Vec::new();
     for (volume, stored) in state.volumes() {

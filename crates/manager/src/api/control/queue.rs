@@ -5,7 +5,7 @@ use cluster_model::command::ServiceChange;
 use cluster_model::{ApplyReply, Command, ServiceId, State};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::queue::pending_dependencies;
-use cluster_wire::queue::queued_change;
+use cluster_wire::queue::queued_change_to_pb;
 use cluster_wire::{ApiError, Code};
 
 use crate::context::ManagerContext;
@@ -16,8 +16,9 @@ pub async fn list_queued_changes(
 ) -> Result<pb::ListQueuedChangesResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let state = &view.state;
-    let changes =
-        state.queue().map(|queued| queued_change(queued, pending_dependencies(state, queued)));
+    let changes = state
+        .queue()
+        .map(|queued| queued_change_to_pb(queued, pending_dependencies(state, queued)));
     Ok(pb::ListQueuedChangesResponse { changes: changes.collect(), index: view.applied_index })
 }
 
@@ -27,7 +28,7 @@ pub async fn withdraw_queued_changes(
 ) -> Result<pb::WithdrawQueuedChangesResponse, ApiError> {
     // Only changes that are queued are proposed, so the queue's size bounds the command's size.
     let state = context.read(false).await?.state;
-    let is_queued = |(name, _): &(String, u64)| state.queued(name).is_some();
+    let is_queued = |(name, _): &(String, u64)| state.queued_change(name).is_some();
     let changes: Vec<_> = request.changes.into_iter().filter(is_queued).collect();
     drop(state);
     if changes.is_empty() {
@@ -41,16 +42,18 @@ pub async fn withdraw_queued_changes(
     Ok(pb::WithdrawQueuedChangesResponse { withdrawn })
 }
 
-/// Withdraws the queued creation of a service, and returns the id that the service would have had. After a result of
-/// `None`, this manager's state is current, and contains the service if it was created in the meantime.
+/// Withdraws the queued creation of a service, and returns the id that the service would have had. Returns `None` if
+/// there was nothing to withdraw. This manager's state is then up to date, so the caller finds the service there if it
+/// was created in the meantime.
 pub async fn withdraw_creation(
     context: &ManagerContext,
     name: &str,
     version: Option<u64>,
 ) -> Result<Option<ServiceId>, ApiError> {
     let state = context.read(false).await?.state;
-    let queued =
-        state.queued(name).filter(|entry| matches!(entry.change, ServiceChange::Create { .. }));
+    let queued = state
+        .queued_change(name)
+        .filter(|entry| matches!(entry.change, ServiceChange::Create { .. }));
     let Some(queued) = queued.filter(|_| state.service_named(name).is_none()) else {
         return Ok(None);
     };

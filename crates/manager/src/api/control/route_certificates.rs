@@ -26,9 +26,9 @@ pub struct RouteTlsStatus {
     pub is_pending: bool,
 }
 
-pub fn status(state: &State, route: &Route, date_ms: u64) -> RouteTlsStatus {
+pub fn tls_status(state: &State, route: &Route, date_ms: u64) -> RouteTlsStatus {
     let acme::RouteCertificateStatus { problem, is_pending } = acme::status(state, route, date_ms);
-    let serving = state.certificates().served_for(&route.host).filter(|_| route.is_https());
+    let serving = state.certificates().served_certificate(&route.host).filter(|_| route.is_https());
     RouteTlsStatus {
         certificate: serving.map(|(_, certificate)| to_pb(certificate)),
         problem,
@@ -68,7 +68,7 @@ pub async fn set_route_certificate(
         let immediately = !request.keep_until_replaced;
         response.warnings.extend(remove_upload(context, &state, &host, immediately).await?);
     } else {
-        let upload = parse_upload(&host, &request, context.clock.date_ms() / 1000)?;
+        let upload = parse_upload(&host, &request, context.clock.wall_clock_ms() / 1000)?;
         response.warnings = upload.warnings.iter().map(ToString::to_string).collect();
         let is_covered = |name: &str| {
             name == host
@@ -90,7 +90,9 @@ pub async fn set_route_certificate(
     Ok(response)
 }
 
-/// Removes an uploaded certificate. Returns a warning if there was none, or if the result may surprise the user.
+/// Removes an uploaded certificate. Unless `immediately` is set, the upload is only *retired*: it is served until the
+/// cluster has obtained a replacement. Returns a warning if there was no upload, or if the result may surprise the
+/// user.
 async fn remove_upload(
     context: &ManagerContext,
     state: &State,
@@ -99,7 +101,7 @@ async fn remove_upload(
 ) -> Result<Option<String>, ApiError> {
     let is_retired =
         |state: &State| !state.certificates().hosts_with_retired_upload(host).is_empty();
-    let upload = state.certificates().uploaded_for(host).map(|(name, _)| name);
+    let upload = state.certificates().uploaded_certificate(host).map(|(name, _)| name);
     if upload != Some(host) && !is_retired(state) {
         let wildcard = upload.map(|name| format!("; the upload for '{name}' keeps serving it"));
         return Ok(Some(format!(
@@ -110,7 +112,10 @@ async fn remove_upload(
     let change = if immediately {
         CertificateChange::WithdrawUpload { host: host.to_owned() }
     } else {
-        CertificateChange::RetireUpload { host: host.to_owned(), date_ms: context.clock.date_ms() }
+        CertificateChange::RetireUpload {
+            host: host.to_owned(),
+            date_ms: context.clock.wall_clock_ms(),
+        }
     };
     let fallback = CertificateChange::Upload { host: host.to_owned(), certificate: None };
     let has_older_manager = propose_with_fallback(context, change, fallback).await?;
@@ -171,11 +176,14 @@ pub async fn retry_route_certificate(
 ) -> Result<pb::RetryRouteCertificateResponse, ApiError> {
     let (host, new_key) = (request.host.to_ascii_lowercase(), request.new_key);
     validate::host("host", &host)?;
-    let (state, date_ms) = (context.read(false).await?.state, context.clock.date_ms());
+    let (state, date_ms) = (context.read(false).await?.state, context.clock.wall_clock_ms());
     let Some((route, _)) = state.routes_of_host(&host).next() else {
         return Err(ApiError::not_found("route", &host));
     };
-    let rejection = match (acme::issuer(&state, route), state.certificates().uploaded_for(&host)) {
+    let rejection = match (
+        acme::issuer(&state, route),
+        state.certificates().uploaded_certificate(&host),
+    ) {
         (CertificateIssuer::Internal | CertificateIssuer::Acme, _) => None,
         (CertificateIssuer::Impossible(_), _) => Some(acme::status(&state, route, date_ms).problem),
         (CertificateIssuer::NotNeeded, Some((name, _))) if route.is_https() => Some(format!(
@@ -188,7 +196,7 @@ pub async fn retry_route_certificate(
         return Err(ApiError::invalid_field("host", &rejection));
     }
     let retry = CertificateChange::Retry { host: host.clone(), new_key };
-    let serving = state.certificates().served_for(&host);
+    let serving = state.certificates().served_certificate(&host);
     if new_key
         && serving.is_some_and(|(_, certificate)| {
             matches!(certificate.source, CertificateSource::Acme { .. })

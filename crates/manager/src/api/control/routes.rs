@@ -44,10 +44,11 @@ pub async fn list_routes(
         only_service.is_none_or(|id| id == service.id)
             && only_host.as_ref().is_none_or(|host| *host == route.host)
     });
-    let (now_ms, is_served) = (context.clock.date_ms(), serving_nodes(state).next().is_some());
-    let mut counts = context.dispatch.counts.reader(state);
+    let (now_ms, has_ingress_worker) =
+        (context.clock.wall_clock_ms(), serving_nodes(state).next().is_some());
+    let mut counts = context.dispatch.task_counts.reader(state);
     let routes = matching.map(|(route, service)| {
-        route_status(state, route, service, counts.get(service), is_served, now_ms)
+        route_status(state, route, service, counts.get(service), has_ingress_worker, now_ms)
     });
     let (routes, more) = take_page(routes, page_limit(request.limit));
     counts.commit();
@@ -55,7 +56,7 @@ pub async fn list_routes(
     let next = last.map(|route| format!("{}{}", route.host, route.path)).unwrap_or_default();
     let mut warnings = Vec::new();
     if request.after.is_empty() {
-        warnings = node_warnings(state);
+        warnings = ingress_node_warnings(state);
         warnings
             .extend(request.service.is_empty().then(|| unused_uploads_warning(state)).flatten());
     }
@@ -67,16 +68,16 @@ fn route_status(
     route: &Route,
     service: &Service,
     counts: TaskCounts,
-    is_served: bool,
+    has_ingress_worker: bool,
     now_ms: u64,
 ) -> pb::RouteStatus {
     let name = &service.spec.name;
-    let (ready, desired) = (counts.running, object::desired_tasks(state, service, counts));
+    let (ready, desired) = (counts.running, object::desired_task_count(state, service, counts));
     let paused = state.paused_hosts().contains_key(&route.host);
-    let tls = route_certificates::status(state, route, now_ms);
+    let tls = route_certificates::tls_status(state, route, now_ms);
     let lacks_tasks = ready == 0 && route.redirect.is_none();
     let problems = [
-        (!is_served).then(|| "no worker serves routes: `clusterctl node ls`".to_owned()),
+        (!has_ingress_worker).then(|| "no worker serves routes: `clusterctl node ls`".to_owned()),
         paused.then(|| format!("paused: `clusterctl route resume {}`", route.host)),
         lacks_tasks.then(|| match service.replicas() {
             0 if !service.spec.mode.is_global() => {
@@ -129,6 +130,7 @@ pub fn warnings(state: &State) -> Vec<ClusterWarning> {
                 &name(),
                 format!("route {}{}: {problem}", route.host, route.path),
             ),
+            // Without a ready task the port cannot be checked, so an existing warning is kept.
             None if tasks().any(|task| task.should_run())
                 && !tasks().any(|task| task.is_serving()) =>
             {
@@ -158,7 +160,7 @@ fn unused_uploads_warning(state: &State) -> Option<String> {
     let mut unused: BTreeSet<&str> = certificates.uploaded_hosts().collect();
     unused.first()?;
     for (route, _) in state.routes().filter(|(route, _)| route.is_https()) {
-        if let Some((name, _)) = certificates.uploaded_for(&route.host) {
+        if let Some((name, _)) = certificates.uploaded_certificate(&route.host) {
             unused.remove(name);
         }
     }
@@ -172,7 +174,7 @@ fn unused_uploads_warning(state: &State) -> Option<String> {
 }
 
 /// Returns the warnings about workers that should serve routes but do not.
-pub fn node_warnings(state: &State) -> Vec<String> {
+pub fn ingress_node_warnings(state: &State) -> Vec<String> {
     let warnings = ingress_warnings(state);
     let failed =
         warnings.iter().take_while(|warning| warning.kind == WarningKind::IngressFailed).count();
@@ -224,7 +226,7 @@ pub async fn pause_host(
     context: &ManagerContext,
     request: pb::PauseHostRequest,
 ) -> Result<pb::PauseHostResponse, ApiError> {
-    let host = lookup::routed_host(&context.read(false).await?.state, &request.host)?;
+    let host = lookup::exact_route_host(&context.read(false).await?.state, &request.host)?;
     let message =
         if request.message.is_empty() { DEFAULT_PAUSE_MESSAGE.to_owned() } else { request.message };
     let message = request.paused.then_some(message);

@@ -63,7 +63,7 @@ pub async fn update_scraping(
         Change::GraceMs(grace_ms) => (ScrapingChange::ShortenGrace { grace_ms }, "grace shortened"),
         Change::Revoke(_) => (ScrapingChange::Revoke, "revoked"),
     };
-    scraping::change(context, change).await?;
+    scraping::propose_change(context, change).await?;
     tracing::info!(what, "metrics token changed");
     Ok(pb::UpdateScrapingResponse {})
 }

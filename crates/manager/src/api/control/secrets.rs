@@ -54,7 +54,7 @@ pub async fn update_file(
     let (index, _) = context.propose(command).await?;
     let state = context.raft.view().state;
     let newest = state.file(kind, &name).map_or(0, StoredFile::newest_version);
-    // The services that this command rolled have its log index as their version.
+    // A service for which this command started a rollout has the command's log index as its version.
     let users =
         state.file(kind, &name).into_iter().flat_map(|file| state.services_with_file(file.id));
     let rolling = users.filter(|service| service.version == index);
@@ -149,7 +149,7 @@ fn file_to_pb(state: &State, name: &str, file: &StoredFile) -> pb::StoredFile {
     let used_by = |service: &Service| {
         let used = service.spec.task.container.options.files.iter();
         // List each version once, even if it is used both as a file and as a variable.
-        let keys = used.filter(|file_use| file_use.file == file.id).map(FileReference::key);
+        let keys = used.filter(|file_use| file_use.file == file.id).map(FileReference::content_key);
         let keys: BTreeSet<_> = keys.collect();
         let user = |(_, version)| pb::FileUser { service: service.spec.name.clone(), version };
         keys.into_iter().map(user).collect::<Vec<_>>()

@@ -102,7 +102,7 @@ pub async fn rotate_ca(
     request: pb::RotateCaRequest,
 ) -> Result<pb::RotateCaResponse, ApiError> {
     let view = context.read(false).await?;
-    if request.force && view.state.rotation().is_some() {
+    if request.force && view.state.ca_rotation().is_some() {
         propose_change(context, SecurityCommand::ForceCa).await?;
         tracing::warn!("CA rotation forced; no longer waiting for unreachable nodes");
         return Ok(pb::RotateCaResponse {});
@@ -137,9 +137,9 @@ async fn propose_change(context: &ManagerContext, change: SecurityCommand) -> Re
 }
 
 fn rotation_to_pb(state: &State) -> Option<pb::CaRotation> {
-    let rotation = state.rotation()?;
-    let missing: Vec<NodeId> = state.ca_unconfirmed_members().collect();
-    let awaited: Vec<NodeId> = state.ca_rotation_blockers().collect();
+    let rotation = state.ca_rotation()?;
+    let unconfirmed: Vec<NodeId> = state.ca_unconfirmed_members().collect();
+    let blocker_ids: Vec<NodeId> = state.ca_rotation_blockers().collect();
     let managers = state.cluster().map_or(0, |cluster| cluster.managers.len());
     let nodes = managers + state.node_count();
     let node_to_pb = |id: &NodeId| {
@@ -151,18 +151,19 @@ fn rotation_to_pb(state: &State) -> Option<pb::CaRotation> {
             name: name.cloned().unwrap_or_default(),
             role: if worker.is_some() { "worker" } else { "manager" }.to_owned(),
             state: worker.map_or("", |node| node.state.name()).to_owned(),
-            waited_for: awaited.contains(id),
+            waited_for: blocker_ids.contains(id),
         }
     };
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     // The nodes that block the rotation are listed first.
-    let (blocking, other): (Vec<NodeId>, Vec<NodeId>) =
-        missing.iter().partition(|id| awaited.binary_search(id).is_ok() || awaited.contains(id));
+    let (blocking, other): (Vec<NodeId>, Vec<NodeId>) = unconfirmed
+        .iter()
+        .partition(|id| blocker_ids.binary_search(id).is_ok() || blocker_ids.contains(id));
     Some(pb::CaRotation {
         phase: rotation.phase.as_str().to_owned(),
         started_at_ms: rotation.started_at_ms,
         force: rotation.force,
-        done: count(nodes.saturating_sub(missing.len())),
+        done: count(nodes.saturating_sub(unconfirmed.len())),
         nodes: count(nodes),
         missing: blocking
             .iter()

@@ -44,7 +44,7 @@ pub async fn create_service(
     }
     let (index, _) = related_objects::propose(context, write, related).await?;
     let view = context.raft.view();
-    warnings.extend(related_objects::order_warning(&view.state, id));
+    warnings.extend(related_objects::update_order_warning(&view.state, id));
     let service = view.state.service(id);
     let name = service.map(|service| service.spec.name.as_str()).unwrap_or_default();
     tracing::info!(service_id = %id, name, index, "service created");
@@ -54,9 +54,9 @@ pub async fn create_service(
 
 /// Returns the timestamp of a write. Scheduled services use the wall clock, because the times of their launches (runs)
 /// are computed from this timestamp.
-fn write_time_ms(context: &ManagerContext, spec: &ServiceSpec) -> u64 {
+fn command_timestamp_ms(context: &ManagerContext, spec: &ServiceSpec) -> u64 {
     match spec.job.schedule {
-        Some(_) => context.clock.date_ms(),
+        Some(_) => context.clock.wall_clock_ms(),
         None => context.clock.now_ms(),
     }
 }
@@ -71,7 +71,7 @@ pub fn create_command(
     let spec = Arc::new(spec);
     validate::admission(None, &spec)?;
     reject_mesh_ports(&context.raft.view().state, &[], &spec.ports)?;
-    let (id, at_ms) = (ServiceId(random_id()), write_time_ms(context, &spec));
+    let (id, at_ms) = (ServiceId(random_id()), command_timestamp_ms(context, &spec));
     let change = match request.replaces {
         None => ServiceChange::Create { id, spec },
         Some(pb::ReplacedService { id: old, version }) => {
@@ -111,7 +111,7 @@ pub async fn update_service(
         return Ok(pb::UpdateServiceResponse { version, warnings });
     }
     let (index, reply) = related_objects::propose(context, write, related).await?;
-    warnings.extend(related_objects::order_warning(&context.raft.view().state, id));
+    warnings.extend(related_objects::update_order_warning(&context.raft.view().state, id));
     tracing::info!(service_id = %id, index, "service updated");
     let version = match reply {
         ApplyReply::Service { version, .. } => version,
@@ -132,7 +132,7 @@ pub fn update_command(
     let view = context.raft.view();
     let before = view.state.service(id).map(|service| service.spec.as_ref());
     if !has_options && let Some(before) = before {
-        // A 0.1.0 client cannot send back fields that it does not know.
+        // A 0.1.0 client drops the fields that it does not know, so they are copied from the stored spec.
         preserve_options(&mut spec.task.container, &before.task.container);
         spec.task.min_version = spec.task.min_version.max(before.task.min_version);
         preserve_port_fields(&mut spec.ports, &before.ports);
@@ -149,7 +149,7 @@ pub fn update_command(
         text.parse::<TaskId>().map_err(invalid)
     });
     let tasks_to_remove = tasks_to_remove.collect::<Result<Vec<_>, _>>()?;
-    let (version, at_ms) = (request.version, write_time_ms(context, &spec));
+    let (version, at_ms) = (request.version, command_timestamp_ms(context, &spec));
     Ok(ServiceWrite::new(
         ServiceChange::Update { id, version, spec, give_up: tasks_to_remove },
         at_ms,
@@ -263,7 +263,7 @@ pub async fn list_services(
     let view = context.read(request.stale).await?;
     let limit = page_limit(request.limit);
     let matching = view.state.services_named_after(&request.after);
-    let mut counts = context.dispatch.counts.reader(&view.state);
+    let mut counts = context.dispatch.task_counts.reader(&view.state);
     let services =
         matching.map(|service| service_to_pb(context, &view.state, service, counts.get(service)));
     let (services, more) = take_page(services, limit);
@@ -283,7 +283,7 @@ pub async fn list_revisions(
     let service = lookup::service(&view.state, &request.service)?;
     Ok(pb::ListRevisionsResponse {
         service_id: service.id.to_string(),
-        revisions: object::revisions(&view.state, service),
+        revisions: object::revisions_to_pb(&view.state, service),
         index: view.applied_index,
     })
 }
@@ -297,7 +297,7 @@ fn service_to_pb(
 ) -> types::Service {
     let mut service_pb = object::service_with_counts(state, service, counts);
     if let Some(schedule) = &service.spec.job.schedule {
-        let after_ms = context.clock.date_ms().max(service.last_launch_ms);
+        let after_ms = context.clock.wall_clock_ms().max(service.last_launch_ms);
         service_pb.next_launch_ms = cron::next_after(schedule, after_ms).unwrap_or(0);
     }
     service_pb
@@ -367,7 +367,8 @@ fn validate_spec(spec: &mut ServiceSpec) -> Result<(), ApiError> {
         *constraint = constraint.with_normalized_arch();
     }
     if let Some(schedule) = &spec.job.schedule {
-        // Only the planner can parse schedules, and only here can an error still be returned to the user.
+        // `apply` does not check schedules, because only the planner can parse them, and the planner cannot return an
+        // error to the user. They are therefore checked here.
         cron::validate(&schedule.cron, &schedule.time_zone)
             .map_err(|problem| ApiError::invalid_field("job.schedule", problem))?;
     }

@@ -29,7 +29,7 @@ pub async fn save_snapshot(
     lookup::cluster(&view.state)?;
     let permit = context
         .computations
-        .encodings
+        .encoding_permits
         .clone()
         .try_acquire_owned()
         .map_err(|_| ApiError::new(Code::Busy, "this manager is saving a snapshot already"))?;
@@ -38,10 +38,11 @@ pub async fn save_snapshot(
     tokio::task::spawn_blocking(move || {
         let mut writer = ChunkWriter { sender, buffer: Vec::with_capacity(CHUNK_BYTES), bytes: 0 };
         let position = (view.term, view.applied_index);
-        // The client of 0.2.0 discards a file that it cannot decode. The client of 0.3.0 saves any state but sends the
-        // same request, so a state that 0.2.0 could not read anyway is sent whole instead of being refused.
-        let reduced = (!request.any_format).then(|| view.state.for_older_clients());
-        let state = reduced.as_ref().unwrap_or(&view.state);
+        // A 0.2.0 client discards a file that it cannot decode, so older clients get the state in their format. A 0.3.0
+        // client sends the same request but saves any state. A state that 0.2.0 could not read anyway is therefore sent
+        // whole instead of being refused.
+        let compatible_state = (!request.any_format).then(|| view.state.for_older_clients());
+        let state = compatible_state.as_ref().unwrap_or(&view.state);
         let written =
             ArchiveHeader::from_state(state, position, unix_time_ms(), env!("CARGO_PKG_VERSION"))
                 .and_then(|header| cluster_archive::write(&header, state, &mut writer));

@@ -31,7 +31,8 @@ pub async fn list_tasks(
         ("", Some(node)) => Box::new(state.tasks_of_node_from(node, after)),
         (text, _) => {
             let service = lookup::service(state, text)?.id;
-            let launched = state.children(service).flat_map(|job| state.tasks_of_service(job.id));
+            let launched =
+                state.launched_jobs(service).flat_map(|job| state.tasks_of_service(job.id));
             let own = state.tasks_of_service(service);
             let mut tasks: Vec<&Task> = own.chain(launched).collect();
             tasks.sort_unstable_by_key(|task| task.id);
@@ -42,7 +43,7 @@ pub async fn list_tasks(
     let matching = tasks.filter(on_node).filter(|task| task.id > after);
     let limit = page_limit(request.limit);
     let encoder = TaskEncoder::new(state, context.clock.now_ms());
-    let (tasks, more) = take_page(matching.map(|task| encoder.task(task)), limit);
+    let (tasks, more) = take_page(matching.map(|task| encoder.encode(task)), limit);
     let next = tasks.last().filter(|_| more).map(|last| last.id.clone()).unwrap_or_default();
     Ok(pb::ListTasksResponse { tasks, index: view.applied_index, next })
 }
@@ -60,7 +61,7 @@ impl<'a> TaskEncoder<'a> {
     }
 
     /// Encodes one task.
-    pub fn task(&self, task: &Task) -> types::Task {
+    pub fn encode(&self, task: &Task) -> types::Task {
         let mut task_pb = object::task(self.state, task);
         let reason =
             self.unreachable_tasks.wait_reason(task).or_else(|| self.unhealthy_node_reason(task));
@@ -80,8 +81,8 @@ impl<'a> TaskEncoder<'a> {
         task_pb
     }
 
-    /// Whether the task belongs to a job without ports. No client connects to such a task, but its worker does not know
-    /// that.
+    /// Whether the task belongs to a job without ports. No client connects to such a task, so it is shown as ready even
+    /// if its worker reports that it is not listening.
     fn is_job_without_ports(&self, task: &Task) -> bool {
         let service = self.state.service(task.service);
         service.is_some_and(|service| service.spec.mode.is_job() && service.ports.is_empty())
@@ -138,7 +139,7 @@ mod tests {
         let encoder = TaskEncoder::new(&state, 4);
         let readiness = |id| {
             let task = state.tasks_of_service(ServiceId(id)).next().expect("a task");
-            let types::Task { ready, message, .. } = encoder.task(task);
+            let types::Task { ready, message, .. } = encoder.encode(task);
             (ready, message)
         };
         let running = |id| {

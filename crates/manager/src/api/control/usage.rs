@@ -28,10 +28,11 @@ pub async fn get_usage(
     if request.nodes && !request.service.is_empty() {
         return Err(ApiError::invalid_field("nodes", "leave it out with `service`"));
     }
-    let current = tokio::time::timeout(LEADER_READ_TIMEOUT, context.read(false)).await;
-    let current = current.ok().and_then(Result::ok);
-    let mut notices = Vec::from_iter(current.is_none().then(|| NO_LEADER_NOTICE.to_owned()));
-    let state = current.unwrap_or_else(|| context.raft.view()).state;
+    let consistent_view = tokio::time::timeout(LEADER_READ_TIMEOUT, context.read(false)).await;
+    let consistent_view = consistent_view.ok().and_then(Result::ok);
+    let mut notices =
+        Vec::from_iter(consistent_view.is_none().then(|| NO_LEADER_NOTICE.to_owned()));
+    let state = consistent_view.unwrap_or_else(|| context.raft.view()).state;
     let service = match request.service.as_str() {
         "" => None,
         text => Some(lookup::service(&state, text)?.clone()),
@@ -49,15 +50,15 @@ pub async fn get_usage(
         services: service.is_none() && !request.nodes,
         task_ids,
     };
-    let measured = gather(context, &state, &usage_request).await;
-    notices.extend(measured.notices(&nodes));
+    let cluster_usage = gather(context, &state, &usage_request).await;
+    notices.extend(cluster_usage.missing_report_notices(&nodes));
     let now_ms = context.clock.now_ms();
     let rows = move || {
         let mut response = pb::GetUsageResponse { notices, ..Default::default() };
         match &service {
-            Some(service) => response.tasks = task_rows(&state, service, &measured, now_ms),
-            None if request.nodes => response.nodes = node_rows(&state, &measured),
-            None => response.services = service_rows(&state, &measured, now_ms),
+            Some(service) => response.tasks = task_rows(&state, service, &cluster_usage, now_ms),
+            None if request.nodes => response.nodes = node_rows(&state, &cluster_usage),
+            None => response.services = service_rows(&state, &cluster_usage, now_ms),
         }
         if response.tasks.len() > TASKS_MAX {
             response.tasks.truncate(TASKS_MAX);
@@ -70,19 +71,19 @@ pub async fn get_usage(
     context.computations.usage_queries.run(rows).await
 }
 
-fn service_rows(state: &State, measured: &ClusterUsage, now_ms: u64) -> Vec<pb::ServiceUsage> {
+fn service_rows(state: &State, cluster_usage: &ClusterUsage, now_ms: u64) -> Vec<pb::ServiceUsage> {
     let row = |service: &Service| {
         let (counts, sum) =
-            (object::count_tasks(state, service), measured.for_service(state, service));
+            (object::count_tasks(state, service), cluster_usage.for_service(state, service));
         let launched =
-            state.children(service.id).map(|job| object::count_tasks(state, job).running);
+            state.launched_jobs(service.id).map(|job| object::count_tasks(state, job).running);
         pb::ServiceUsage {
             id: service.id.to_string(),
             name: service.spec.name.clone(),
             running: counts.running + launched.sum::<u32>(),
-            desired: object::desired_tasks(state, service, counts),
+            desired: object::desired_task_count(state, service, counts),
             in_use: sum.in_use,
-            unmeasured: sum.unmeasured,
+            unmeasured: sum.unmeasured_tasks,
             last_hour: Some(failures_in_last_hour(
                 service,
                 tasks_with_launches(state, service),
@@ -98,18 +99,18 @@ fn service_rows(state: &State, measured: &ClusterUsage, now_ms: u64) -> Vec<pb::
 fn task_rows(
     state: &State,
     service: &Service,
-    measured: &ClusterUsage,
+    cluster_usage: &ClusterUsage,
     now_ms: u64,
 ) -> Vec<pb::TaskUsage> {
     let node_name = |node: Option<NodeId>| Some(state.node(node?)?.name.clone());
     let row = |task: &Task| {
         let owner = state.service(task.service).unwrap_or(service);
-        let slot = node_name(task.extras.target).unwrap_or_else(|| task.slot.to_string());
+        let slot = node_name(task.extras.pinned_node).unwrap_or_else(|| task.slot.to_string());
         pb::TaskUsage {
             id: task.id.to_string(),
             name: format!("{}.{slot}", owner.spec.name),
             node_name: node_name(task.node).unwrap_or_default(),
-            in_use: measured.for_task(task),
+            in_use: cluster_usage.for_task(task),
             last_hour: Some(failures_in_last_hour(
                 owner,
                 state.tasks_of_slot(task.service, task.slot),
@@ -124,14 +125,14 @@ fn task_rows(
     rows
 }
 
-fn node_rows(state: &State, measured: &ClusterUsage) -> Vec<pb::NodeUsage> {
+fn node_rows(state: &State, cluster_usage: &ClusterUsage) -> Vec<pb::NodeUsage> {
     let row = |node: &Node| {
-        let usage = measured.for_node(node.id);
+        let usage = cluster_usage.for_node(node.id);
         pb::NodeUsage {
             id: node.id.to_string(),
             name: node.name.clone(),
             state: node.state.name().to_owned(),
-            tasks: state.usage(node.id).tasks,
+            tasks: state.node_usage(node.id).tasks,
             in_use: usage.and_then(|usage| usage.machine),
             disk: usage.and_then(|usage| usage.disk),
         }

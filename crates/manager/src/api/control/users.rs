@@ -10,7 +10,7 @@ use cluster_wire::{ApiError, Code};
 
 use crate::access::users::user_name;
 use crate::context::ManagerContext;
-use crate::credentials::certificates::sign_for;
+use crate::credentials::certificates::sign_with_validity;
 use crate::ids::random_id;
 use crate::lookup;
 
@@ -28,7 +28,7 @@ pub async fn create_user(
     let subject =
         Subject { role: Role::Admin, node_id: id.to_string(), cluster_id: cluster.id.to_string() };
     let validity_s = cert_validity_s.unwrap_or_else(|| state.cert_validity_s());
-    let chain = sign_for(state, &csr_der, &subject, Some(&name), validity_s)?;
+    let chain = sign_with_validity(state, &csr_der, &subject, Some(&name), validity_s)?;
     let user = User {
         id,
         created_at_ms: context.clock.now_ms(),
@@ -98,7 +98,7 @@ pub async fn renew_user(
 ) -> Result<String, ApiError> {
     let user = state.user(name).ok_or_else(|| ApiError::not_found("user", name))?;
     let validity_s = user.cert_validity_s.unwrap_or_else(|| state.cert_validity_s());
-    let chain = sign_for(state, csr, subject, Some(name), validity_s)?;
+    let chain = sign_with_validity(state, csr, subject, Some(name), validity_s)?;
     let (name, id, not_after) = (name.to_owned(), user.id, expiry_of(&chain)?);
     propose_change(context, UserChange::Renew { name, id, not_after }).await?;
     Ok(chain)

@@ -1,9 +1,12 @@
 //! Handlers for volumes. Volumes that are created with a service are handled in `service::related_objects`.
 //!
-//! A *part* is one node-local instance of a volume, its *home* is the node that stores it, and its *second copy* is its
-//! replica on another node. The *epoch* numbers the copies of a part, and is 0 until an import has finished. A *ticket*
-//! is the random id of one operation. A part's *companions* are the other parts that its tasks mount. A *plain* volume
-//! was created by a release that had no volume objects.
+//! Terms:
+//! - A *part* is one node-local instance of a volume. Its *home* is the node that stores it, and its *second copy* is
+//!   its replica on another node.
+//! - The *epoch* numbers the copies of a part, and is 0 until an import has finished.
+//! - A part's *companions* are the other parts that its tasks mount.
+//! - A *ticket* is the random id of one operation.
+//! - A *plain* volume was created by a release that had no volume objects.
 
 mod backup_sets;
 pub mod backups;
@@ -26,7 +29,7 @@ use cluster_wire::spec::{volume_spec_from_pb, volume_spec_to_pb};
 use cluster_wire::{ApiError, Code};
 
 use crate::context::ManagerContext;
-use crate::dispatch::volumes::{PartMeasurements, measure};
+use crate::dispatch::volumes::{PartMeasurements, measure_parts};
 use crate::ids::random_id;
 use crate::lookup::{self, AnyNode};
 
@@ -39,14 +42,15 @@ pub async fn list_volumes(
 ) -> Result<pb::ListVolumesResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let state = &view.state;
-    let measured = if request.measured {
-        measure(&context.dispatch.images, state).await
+    let measurements = if request.measured {
+        measure_parts(&context.dispatch.images, state).await
     } else {
         BTreeMap::new()
     };
     let now_ms = context.clock.now_ms();
-    let uncopied = cluster_planner::data::unreplicated_companions(state);
-    let to_pb = |(name, volume)| volume_to_pb(state, name, volume, &measured, &uncopied, now_ms);
+    let unreplicated = cluster_planner::data::unreplicated_companions(state);
+    let to_pb =
+        |(name, volume)| volume_to_pb(state, name, volume, &measurements, &unreplicated, now_ms);
     let mut volumes: Vec<pb::Volume> = state.volumes().map(to_pb).collect();
     volumes.extend(plain_volumes(state));
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -54,17 +58,19 @@ pub async fn list_volumes(
 }
 
 /// Returns the volumes that can cause a warning, because they have data or scheduled backups.
-pub fn with_possible_warnings(
+pub fn volumes_that_may_warn(
     state: &State,
-    measured: &PartMeasurements,
+    measurements: &PartMeasurements,
     now_ms: u64,
 ) -> Vec<pb::Volume> {
-    let uncopied = cluster_planner::data::unreplicated_companions(state);
+    let unreplicated = cluster_planner::data::unreplicated_companions(state);
     let volumes = state.volumes().filter(|(_, volume)| {
         !volume.parts.is_empty() || volume.spec.protection.backup_every_ms > 0
     });
     volumes
-        .map(|(name, volume)| volume_to_pb(state, name, volume, measured, &uncopied, now_ms))
+        .map(|(name, volume)| {
+            volume_to_pb(state, name, volume, measurements, &unreplicated, now_ms)
+        })
         .collect()
 }
 
@@ -143,13 +149,13 @@ pub async fn finish_volume(
     context: &ManagerContext,
     request: pb::FinishVolumeRequest,
 ) -> Result<pb::FinishVolumeResponse, ApiError> {
-    change(context, DataChange::FinishImport { name: request.volume }).await?;
+    propose_data_change(context, DataChange::FinishImport { name: request.volume }).await?;
     Ok(pb::FinishVolumeResponse {})
 }
 
 /// Proposes a change to volume data.
-async fn change(context: &ManagerContext, change: DataChange) -> Result<(), ApiError> {
-    Box::pin(context.change_data(change)).await.map(drop)
+async fn propose_data_change(context: &ManagerContext, change: DataChange) -> Result<(), ApiError> {
+    Box::pin(context.propose_data_change(change)).await.map(drop)
 }
 
 fn locate_part<'a>(
@@ -195,7 +201,8 @@ pub async fn move_volume(
     let stored_part = state.volume(&volume).and_then(|stored| stored.parts.get(&part));
     let stored_part = stored_part.ok_or_else(|| ApiError::not_found("volume", &volume))?;
     let others = transfers::companion_parts(&state, &PartGroups::from_state(&state), &volume, part);
-    // Scripts for 0.3.0 move each volume of a task in turn, but the first command has already moved all of them.
+    // A move includes the part's companions. Scripts written for 0.3.0 still move each volume of a task in turn, so
+    // their later requests repeat a move that is already recorded, and must not fail.
     let is_repeated = !others.is_empty()
         && !matches!(part, PartName::Node(_))
         && is_move_recorded(stored_part, to);
@@ -287,8 +294,9 @@ fn find_worker(state: &State, text: &str) -> Result<NodeId, ApiError> {
 /// Returns the reason why a requested move would leave tasks pending. `apply` validates the move itself.
 fn move_blocker(state: &State, volume: &str, part: PartName, to: NodeId) -> Option<String> {
     let node = state.node(to)?;
-    let is_unavailable = state.is_down(to) || node.spec.availability == NodeAvailability::Drain;
-    if is_unavailable { None } else { transfers::destination_misfit(state, volume, part, to) }
+    let is_unavailable =
+        state.is_node_down(to) || node.spec.availability == NodeAvailability::Drain;
+    if is_unavailable { None } else { transfers::destination_obstacle(state, volume, part, to) }
 }
 
 fn find_part(state: &State, name: &str, part: &str) -> Result<PartName, ApiError> {
@@ -360,14 +368,14 @@ fn volume_to_pb(
     state: &State,
     name: &str,
     volume: &Volume,
-    measured: &PartMeasurements,
-    uncopied: &BTreeMap<(String, PartName), Vec<String>>,
+    measurements: &PartMeasurements,
+    unreplicated: &BTreeMap<(String, PartName), Vec<String>>,
     now_ms: u64,
 ) -> pb::Volume {
     let measurement =
-        |part: &PartName, stored: &Part| measured.get(&(name.to_owned(), *part, stored.epoch));
+        |part: &PartName, stored: &Part| measurements.get(&(name.to_owned(), *part, stored.epoch));
     let age = |part: &PartName, stored: &Part| {
-        measured.get(&(name.to_owned(), *part, stored.second.as_ref()?.epoch))?.age_ms
+        measurements.get(&(name.to_owned(), *part, stored.second.as_ref()?.epoch))?.age_ms
     };
     let part = |(part, stored): (&PartName, &Part)| pb::VolumePart {
         used_bytes: measurement(part, stored).and_then(|part| part.used_bytes),
@@ -376,7 +384,10 @@ fn volume_to_pb(
             .map(|part| part.lacks_room.clone())
             .unwrap_or_default(),
         name: part_name(state, *part),
-        uncopied_companions: uncopied.get(&(name.to_owned(), *part)).cloned().unwrap_or_default(),
+        uncopied_companions: unreplicated
+            .get(&(name.to_owned(), *part))
+            .cloned()
+            .unwrap_or_default(),
         node: if stored.lost { String::new() } else { node_name(state, stored.home) },
         tasks: u32::try_from(stored.tasks.len()).unwrap_or(u32::MAX),
         moves_to: match &stored.transfer {

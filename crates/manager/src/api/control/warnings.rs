@@ -26,7 +26,7 @@ pub async fn list_warnings(
     for group in all.chunk_by(|a, b| a.kind == b.kind) {
         warnings.extend(group.iter().take(LISTED_MAX).cloned().map(to_pb));
         let kind = group[0].kind;
-        if is_additional(kind) {
+        if is_reported_only_here(kind) {
             additional_texts
                 .extend(group.iter().take(TEXTS_MAX).map(|warning| warning.text.clone()));
             if let more @ 1.. = group.len().saturating_sub(TEXTS_MAX) {
@@ -38,7 +38,7 @@ pub async fn list_warnings(
 }
 
 /// Whether only this RPC reports the kind. Clients get the other kinds from RPCs that 0.3.0 also has.
-fn is_additional(kind: Kind) -> bool {
+fn is_reported_only_here(kind: Kind) -> bool {
     match kind {
         Kind::ManagerDiskAlmostFull
         | Kind::ManagerCertificateNotRenewed

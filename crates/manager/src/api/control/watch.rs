@@ -48,11 +48,18 @@ pub async fn run(
     let (sender, receiver) = mpsc::channel(1);
     let cursor = query.as_ref().and_then(|query| query.after);
     let last_state = objects.then(State::default);
-    let mut watcher =
-        ClusterWatcher { context: context.clone(), sender, query, cursor, last_state, revisions };
+    let mut watcher = ClusterWatcher {
+        context: context.clone(),
+        sender,
+        query,
+        cursor,
+        last_state,
+        with_revisions: revisions,
+    };
     context.dispatch.request_scope.spawn("watch", OnError::Log, async move {
         let is_connected = watcher.send_updates(&view, true).await.is_some();
-        // Otherwise each watcher would keep its initial state in memory, possibly for days.
+        // Release the initial view, or the watcher would keep that state in memory for as long as it runs, possibly for
+        // days.
         drop(view);
         if is_connected && follow {
             watcher.follow(stale).await;
@@ -84,7 +91,7 @@ struct ClusterWatcher {
     cursor: Option<EventCursor>,
     /// The state that was last sent, or `None` if the client requested no objects.
     last_state: Option<State>,
-    revisions: bool,
+    with_revisions: bool,
 }
 
 impl ClusterWatcher {
@@ -117,7 +124,8 @@ impl ClusterWatcher {
         let now_ms = self.context.clock.now_ms();
         let last_state = last_state.as_ref().unwrap_or(&view.state);
         let mut objects =
-            objects::pages(last_state, &view.state, self.revisions, now_ms).peekable();
+            objects::changed_object_pages(last_state, &view.state, self.with_revisions, now_ms)
+                .peekable();
         let mut has_sent = false;
         loop {
             let mut response = objects.next().unwrap_or_default();
@@ -143,7 +151,7 @@ impl ClusterWatcher {
         let matching = history.after(from).filter(|(_, event)| query.matches(event));
         let page: Vec<_> = matching.take(EVENTS_PER_RESPONSE_MAX).collect();
         let last = page.get(EVENTS_PER_RESPONSE_MAX - 1).map(|(cursor, _)| *cursor);
-        let cursor = last.unwrap_or(history.end().max(from));
+        let cursor = last.unwrap_or(history.end_cursor().max(from));
         response.events =
             page.into_iter().map(|(cursor, entry)| event::event(cursor, entry)).collect();
         response.cursor = cursor.to_string();

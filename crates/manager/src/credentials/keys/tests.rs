@@ -1,7 +1,7 @@
 use super::*;
 
 fn ids(store: &KeyStore) -> Vec<u64> {
-    store.ring().all().iter().map(DataKey::id).collect()
+    store.keyring().all().iter().map(DataKey::id).collect()
 }
 
 #[test]
@@ -28,18 +28,18 @@ fn locked_keys_open_only_with_the_right_key() {
     let dir = tempfile::tempdir().unwrap();
     let (key, wrong) = (UnlockKey::generate().unwrap(), UnlockKey::generate().unwrap());
     let store = KeyStore::open(dir.path(), None).unwrap();
-    let before = store.ring().current();
+    let before = store.keyring().current();
     store.set_lock(Some(key.clone()), 0, 0).unwrap();
     assert!(
         store.is_locked_with(Some(&key))
             && !store.is_locked_with(None)
             && !store.is_locked_with(Some(&wrong))
     );
-    let current = store.ring().current();
+    let current = store.keyring().current();
     assert_ne!(current.id(), before.id(), "the plaintext key is no longer used");
     let text = std::fs::read_to_string(dir.path().join(KEYS_FILE)).unwrap();
-    assert!(!text.contains(&hex::encode(current.expose())));
-    assert!(!text.contains(&hex::encode(before.expose())));
+    assert!(!text.contains(&hex::encode(current.expose_secret())));
+    assert!(!text.contains(&hex::encode(before.expose_secret())));
     assert!(matches!(KeyStore::open(dir.path(), None), Err(KeyStoreError::Locked { .. })));
     assert!(matches!(
         KeyStore::open(dir.path(), Some(&wrong)),
@@ -51,7 +51,7 @@ fn locked_keys_open_only_with_the_right_key() {
     assert!(matches!(KeyStore::open(dir.path(), Some(&key)), Err(KeyStoreError::WrongKey { .. })));
     let reopened = KeyStore::open(dir.path(), Some(&wrong)).unwrap();
     reopened.set_lock(None, 0, 0).unwrap();
-    assert_eq!(KeyStore::open(dir.path(), None).unwrap().ring().all().len(), 4);
+    assert_eq!(KeyStore::open(dir.path(), None).unwrap().keyring().all().len(), 4);
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn unused_keys_are_removed_permanently() {
     store.rotate(9).unwrap();
     assert_eq!(store.remove_unused_keys(&[None].into()).unwrap(), 0, "may be in use");
     let store = KeyStore::open(dir.path(), None).unwrap();
-    assert_eq!(store.epoch(), 9);
+    assert_eq!(store.rotation_index(), 9);
     let [current, middle, oldest] = ids(&store)[..] else { panic!("three keys") };
     assert_eq!(store.remove_unused_keys(&[None, Some(middle), Some(oldest)].into()).unwrap(), 0);
     assert_eq!(store.remove_unused_keys(&[None, Some(middle)].into()).unwrap(), 1);
@@ -113,7 +113,7 @@ fn golden_key_files_can_be_opened() {
         }
         std::fs::copy(golden.join(name), &path).unwrap();
         let store = KeyStore::open(dir.path(), lock).unwrap();
-        assert_eq!((store.epoch(), ids(&store).len()), (41, 2), "{name}");
+        assert_eq!((store.rotation_index(), ids(&store).len()), (41, 2), "{name}");
         assert!(store.is_locked_with(lock), "{name}");
     }
 }

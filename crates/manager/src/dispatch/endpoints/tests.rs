@@ -166,14 +166,14 @@ impl RandomCluster {
             Self { state: State::default(), index: 0, rng, ids: IdGenerator::new(seed | 1) };
         for number in 1..=NODES {
             let (id, name) = (NodeId(number), format!("node-{number}"));
-            cluster.write(Command::RegisterNode { id, name, at_ms: 1 });
+            cluster.apply_command(Command::RegisterNode { id, name, at_ms: 1 });
             cluster.mark_ready(id);
         }
         cluster
     }
 
     /// Applies a command. A rejected command changes nothing.
-    fn write(&mut self, command: Command) {
+    fn apply_command(&mut self, command: Command) {
         self.index += 1;
         let _result = apply(&mut self.state, self.index, &command).reply;
     }
@@ -186,10 +186,10 @@ impl RandomCluster {
         description.worker.mtu = (id != NodeId(NODES)).then_some(1500);
         let public_key = format!("{:064}", self.rng.random_range(0..3));
         description.worker.encryption = Some(NodeEncryption { public_key, by_kernel: false });
-        self.write(Command::NodeReady { id, description: Box::new(description), at_ms: 1 });
+        self.apply_command(Command::NodeReady { id, description: Box::new(description), at_ms: 1 });
     }
 
-    fn step(&mut self) {
+    fn apply_random_command(&mut self) {
         let services: Vec<(ServiceId, u64)> =
             self.state.services().map(|service| (service.id, service.version)).collect();
         let picked =
@@ -197,32 +197,37 @@ impl RandomCluster {
         if self.index == 40 {
             let pool = "10.192.0.0/16".parse().expect("a range");
             let spec = NetworkSpec { name: DEFAULT_NETWORK.into(), ..NetworkSpec::default() };
-            self.write(Command::CreateNetwork { id: NetworkId(1), spec, pool, at_ms: 1 });
+            self.apply_command(Command::CreateNetwork { id: NetworkId(1), spec, pool, at_ms: 1 });
         }
         match (self.rng.random_range(0..19), picked) {
             (16 | 17, Some((id, version))) => self.update_routes(id, version),
             (18, _) => {
                 let (host, message) =
                     (self.random_host(), self.rng.random_bool(0.7).then(String::new));
-                self.write(Command::ChangeIngress(IngressChange::Pause { host, message }));
+                self.apply_command(Command::ChangeIngress(IngressChange::Pause { host, message }));
             }
             // Networks are created and removed, so their address ranges are reused.
             (14, _) => {
                 let id = self.index;
                 let spec = NetworkSpec { name: format!("n{}", id % 3), ..NetworkSpec::default() };
                 let pool = "10.192.0.0/16".parse().expect("a range");
-                self.write(Command::CreateNetwork { id: NetworkId(id), spec, pool, at_ms: 1 });
+                self.apply_command(Command::CreateNetwork {
+                    id: NetworkId(id),
+                    spec,
+                    pool,
+                    at_ms: 1,
+                });
             }
             (15, _) => {
                 let ids: Vec<NetworkId> = self.state.networks().map(|network| network.id).collect();
                 if let Some(id) = ids.get(self.rng.random_range(0..4)) {
-                    self.write(Command::RemoveNetwork { id: *id });
+                    self.apply_command(Command::RemoveNetwork { id: *id });
                 }
             }
             (0, _) => {
                 let spec = self.random_spec();
                 let id = ServiceId(self.index + 1000);
-                self.write(Command::create_service(id, spec, 1));
+                self.apply_command(Command::create_service(id, spec, 1));
             }
             (1, Some((id, version))) => {
                 let mut spec = (*self.random_spec()).clone();
@@ -230,19 +235,19 @@ impl RandomCluster {
                 spec.name.clone_from(&owner.spec.name);
                 let spec = Arc::new(spec);
                 let give_up = Vec::new();
-                self.write(Command::from(ServiceWrite::new(
+                self.apply_command(Command::from(ServiceWrite::new(
                     ServiceChange::Update { id, version, spec, give_up },
                     1,
                 )));
             }
             (2, Some((id, _))) => {
-                self.write(Command::RemoveService { id, at_ms: 1, version: None });
+                self.apply_command(Command::RemoveService { id, at_ms: 1, version: None });
             }
             (3, _) => {
                 let node = NodeId(self.rng.random_range(1..=NODES));
                 let version = self.state.node(node).map_or(0, |node| node.version);
                 let down = PlanStep::NodeDown { node, version, message: "silent".into() };
-                self.write(Command::Plan { at_ms: 2, changes: vec![down] });
+                self.apply_command(Command::Plan { at_ms: 2, changes: vec![down] });
             }
             (4, _) => {
                 let node = NodeId(self.rng.random_range(1..=NODES));
@@ -251,14 +256,14 @@ impl RandomCluster {
             }
             (5, _) => {
                 let id = NodeId(self.rng.random_range(1..=NODES));
-                self.write(Command::RemoveNode { id, force: true, at_ms: 2 });
+                self.apply_command(Command::RemoveNode { id, force: true, at_ms: 2 });
                 let name = format!("node-{}", self.index);
-                self.write(Command::RegisterNode { id, name, at_ms: 2 });
+                self.apply_command(Command::RegisterNode { id, name, at_ms: 2 });
                 self.mark_ready(id);
             }
             (6 | 7, _) => {
                 let plan = cluster_planner::plan(&self.state, PlanScope::All, 3, &mut self.ids);
-                self.write(Command::Plan { at_ms: 3, changes: plan.changes });
+                self.apply_command(Command::Plan { at_ms: 3, changes: plan.changes });
             }
             _ => self.report_status(),
         }
@@ -272,7 +277,7 @@ impl RandomCluster {
         let spec = self.state.service(id).expect("the service exists").spec.clone();
         let route = Route { port: self.rng.random_range(0..2), ..Route::new(&self.random_host()) };
         let routes = self.rng.random_bool(0.8).then_some(route).into_iter().collect();
-        self.write(Command::from(ServiceWrite {
+        self.apply_command(Command::from(ServiceWrite {
             routing: Some(RoutingSpec { routes, scaling: None }),
             ..ServiceWrite::new(ServiceChange::Update { id, version, spec, give_up: Vec::new() }, 1)
         }));
@@ -318,8 +323,8 @@ impl RandomCluster {
             if self.rng.random_bool(0.9) { ObservedState::Running } else { ObservedState::Failed };
         let mut report = StatusReport::new(task.id, state, 4);
         report.ready = self.rng.random_bool(0.7);
-        report.readiness = task.status.readiness + 1;
-        self.write(Command::RecordStatus { reports: vec![(node, report)] });
+        report.readiness = task.status.readiness_seq + 1;
+        self.apply_command(Command::RecordStatus { reports: vec![(node, report)] });
     }
 }
 
@@ -344,7 +349,7 @@ fn applying_deltas_yields_the_full_set() {
         let mut deltas: Vec<Vec<pb::Endpoints>> = Vec::new();
         let mut sessions: Vec<ReceivedEndpoints> = Vec::new();
         for _ in 0..200 {
-            cluster.step();
+            cluster.apply_random_command();
             if cluster.rng.random_bool(0.5) {
                 continue;
             }
@@ -397,7 +402,7 @@ fn cached_counts_match_the_view() {
             TaskCountCache::with_scan_limit(bounds[usize::try_from(seed % 2).expect("0 or 1")]);
         let mut views: Vec<State> = Vec::new();
         for _ in 0..200 {
-            cluster.step();
+            cluster.apply_random_command();
             views.push(cluster.state.clone());
             let router_advances = cluster.rng.random_bool(0.4);
             if cluster.rng.random_bool(0.3) {

@@ -1,4 +1,5 @@
-//! Collects the access log of a route's host. Each ingress node has a share of it, and node ids are used as task ids.
+//! Collects the access log of a route's host from the ingress nodes, each of which logs the requests that it served.
+//! These lines belong to no task, so their task id field holds the node id.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ impl LogRequests {
         self.query_ingress_nodes(&request, &lines);
         if request.follow {
             tokio::select! {
-                _ = opened.changed() => interrupt(&lines.open(), "a worker has reconnected".to_owned()).await,
+                _ = opened.changed() => interrupt(&lines.add_source(), "a worker has reconnected".to_owned()).await,
                 () = lines.closed() => {}
             }
         }

@@ -1,9 +1,9 @@
 //! Assigns each node a keeper: another worker that stores the last log lines of the node's tasks. The keeper is the
 //! next ready worker on a ring ordered by node id, and a worker in another zone is preferred.
 //!
-//! A node considers only a few successors. A node change therefore affects only that many nodes, whatever the size of
-//! the cluster, and no worker is the keeper of more nodes than that. Every manager derives the same assignment from the
-//! state, and nothing is stored.
+//! A node's keeper is chosen among its next `KEEPER_CANDIDATES` successors. A node change therefore affects only that
+//! many nodes, whatever the size of the cluster, and no worker is the keeper of more nodes than that. Every manager
+//! derives the same assignment from the state, and nothing is stored.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -71,7 +71,7 @@ impl KeeperRing {
     }
 
     /// Returns the workers that may have last lines of a node, even if that node was removed.
-    pub fn candidates(&self, node: NodeId) -> Vec<NodeId> {
+    pub fn possible_keepers(&self, node: NodeId) -> Vec<NodeId> {
         successors(&lock(&self.0), node).take(QUERIED_SUCCESSORS).map(|(id, _)| *id).collect()
     }
 }
@@ -153,7 +153,7 @@ mod tests {
                 let is_member = lock(&keepers.0).contains_key(&node.id);
                 assert!(before == after || woken.contains(&node.id) || !is_member, "{}", node.id);
             }
-            assert!(keepers.candidates(removed).contains(&keeper.parse().unwrap()));
+            assert!(keepers.possible_keepers(removed).contains(&keeper.parse().unwrap()));
         }
     }
 }

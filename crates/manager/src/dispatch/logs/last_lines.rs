@@ -22,15 +22,16 @@ impl LogRequests {
         let state = self.raft.view().state;
         let mut by_keeper: BTreeMap<NodeId, Vec<&Task>> = BTreeMap::new();
         for task in tasks.iter().filter_map(|task| state.task(*task)) {
-            for keeper in task.node.into_iter().flat_map(|node| self.keepers.candidates(node)) {
+            for keeper in task.node.into_iter().flat_map(|node| self.keepers.possible_keepers(node))
+            {
                 by_keeper.entry(keeper).or_default().push(task);
             }
         }
         let range = LineRange::from_request(request);
         for (keeper, tasks) in by_keeper {
-            let mailbox = self.sessions.get(keeper).filter(|mailbox| mailbox.supports.search);
+            let mailbox = self.sessions.get(keeper).filter(|mailbox| mailbox.supports.log_search);
             let Some(mailbox) = mailbox else { continue };
-            for (tasks, request) in range.split(tasks) {
+            for (tasks, request) in range.split_new_and_resumed(tasks) {
                 if tasks.is_empty() {
                     continue;
                 }

@@ -68,7 +68,7 @@ pub(super) struct LineRange {
     pub tail: Option<u64>,
     since_ms: u64,
     /// Time of the last line that a resuming reader has received from each task, in Unix milliseconds.
-    after: HashMap<TaskId, u64>,
+    resume_after_ms: HashMap<TaskId, u64>,
 }
 
 impl LineRange {
@@ -77,15 +77,24 @@ impl LineRange {
             Some((position.task_id.parse().ok()?, position.unix_nanos / 1_000_000))
         });
         let (follow, tail, since_ms) = (request.follow, request.tail, request.since_ms);
-        Self { follow, search: request.search.clone(), tail, since_ms, after: after.collect() }
+        Self {
+            follow,
+            search: request.search.clone(),
+            tail,
+            since_ms,
+            resume_after_ms: after.collect(),
+        }
     }
 
     /// Splits one worker's tasks into two requests: one for tasks that are new to the reader, and one for tasks that it
     /// resumes.
-    pub fn split<'a>(&self, tasks: Vec<&'a Task>) -> [(Vec<&'a Task>, pb::LogRequest); 2] {
+    pub fn split_new_and_resumed<'a>(
+        &self,
+        tasks: Vec<&'a Task>,
+    ) -> [(Vec<&'a Task>, pb::LogRequest); 2] {
         let (resumed, new): (Vec<&Task>, Vec<&Task>) =
-            tasks.into_iter().partition(|task| self.after.contains_key(&task.id));
-        let last = resumed.iter().filter_map(|task| self.after.get(&task.id)).min();
+            tasks.into_iter().partition(|task| self.resume_after_ms.contains_key(&task.id));
+        let last = resumed.iter().filter_map(|task| self.resume_after_ms.get(&task.id)).min();
         let resume_ms = last.map_or(0, |last| last.saturating_sub(RESUME_OVERLAP_MS));
         let request = |tail, since_ms| pb::LogRequest {
             follow: self.follow,

@@ -34,16 +34,16 @@ impl LogSources {
     }
 
     /// Adds a source, which must send its lines in timestamp order.
-    pub fn open(&self) -> LogSender {
+    pub fn add_source(&self) -> LogSender {
         let (sender, receiver) = mpsc::channel(SOURCE_QUEUE_CAPACITY);
         // If the reader has disconnected, the returned sender is closed.
         let _ = self.0.send(ReceiverStream::new(receiver).boxed());
         sender
     }
 
-    pub fn notify(&self, text: String) {
+    pub fn send_notice(&self, text: String) {
         // A new queue cannot be full.
-        let _ = self.open().try_send(super::notice(text));
+        let _ = self.add_source().try_send(super::notice(text));
     }
 
     /// Resolves when the reader has disconnected.

@@ -1,5 +1,5 @@
-//! Decides when a heartbeat is acknowledged. An acknowledgement lets the worker keep running containers that must stop
-//! before their slot or their data moves elsewhere, so only a ready node gets one.
+//! Decides when a heartbeat is acknowledged. Some containers must stop before their slot or their data moves to another
+//! node, and a worker keeps them running only while it gets acknowledgements. Only a ready node therefore gets them.
 //!
 //! *Guarantees*: most heartbeats are acknowledged once this manager has been in contact with the leader after the
 //! heartbeat, and the local state shows the node as ready. That state may be stale, which is unsafe for a node with a
@@ -7,8 +7,9 @@
 //! For such a node, the leader must confirm after the heartbeat that the local state is current. The node is thus
 //! declared down only after it has sent every heartbeat that was acknowledged.
 //!
-//! The leader's confirmation is also required until the session's state has been current once. Volume work waits for
-//! that too, because it has no version stamp and a worker must never receive older work than it already has.
+//! The leader's confirmation is also required until the local state has been confirmed as current once in this session.
+//! No volume work (moves, replication, backups) is sent before that either: it has no version stamp, so a worker could
+//! not detect work that is older than the work it already has.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,20 +29,20 @@ pub(super) struct SharedSessionState {
     /// Whether the local state is at least as new as any state that the worker received before this session.
     is_current: AtomicBool,
     /// Whether the volume work that was sent last includes a leased part.
-    has_lease: AtomicBool,
+    has_leased_part: AtomicBool,
 }
 
 impl SharedSessionState {
     pub fn new(is_current: bool) -> Self {
-        Self { is_current: AtomicBool::new(is_current), has_lease: AtomicBool::new(false) }
+        Self { is_current: AtomicBool::new(is_current), has_leased_part: AtomicBool::new(false) }
     }
 
     pub fn is_current(&self) -> bool {
         self.is_current.load(Ordering::Acquire)
     }
 
-    pub fn set_lease(&self, has_lease: bool) {
-        self.has_lease.store(has_lease, Ordering::Release);
+    pub fn set_has_leased_part(&self, has_lease: bool) {
+        self.has_leased_part.store(has_lease, Ordering::Release);
     }
 }
 
@@ -66,7 +67,7 @@ impl<'a> HeartbeatResponder<'a> {
         shared: &'a SharedSessionState,
         mailbox: Arc<SessionMailbox>,
     ) -> Self {
-        let contact = dispatch.contact.watch();
+        let contact = dispatch.leader_contact.watch();
         Self {
             dispatch,
             worker,
@@ -92,7 +93,7 @@ impl<'a> HeartbeatResponder<'a> {
     /// Resolves with the sequence number of the next heartbeat to acknowledge. This method is cancel safe.
     pub async fn next_ack(&mut self) -> u64 {
         loop {
-            let Some(sequence) = self.confirm().await else { continue };
+            let Some(sequence) = self.poll_confirmed_heartbeat().await else { continue };
             if self.dispatch.raft.with_view(|view| self.is_ready(&view.state)) {
                 return sequence;
             }
@@ -101,7 +102,7 @@ impl<'a> HeartbeatResponder<'a> {
     }
 
     /// Advances by one step. Returns a heartbeat for which the local state is recent enough to be trusted.
-    async fn confirm(&mut self) -> Option<u64> {
+    async fn poll_confirmed_heartbeat(&mut self) -> Option<u64> {
         if let Some((sequence, confirming)) = &mut self.confirming {
             let confirmed = confirming.await.then_some(*sequence);
             self.confirming = None;
@@ -116,7 +117,7 @@ impl<'a> HeartbeatResponder<'a> {
         // A heartbeat does not count while this manager is cut off from the leader.
         let in_contact = self.contact.wait_for(|last| *last >= received_at).await.is_ok();
         self.pending = None;
-        if self.shared.is_current() && !self.shared.has_lease.load(Ordering::Acquire) {
+        if self.shared.is_current() && !self.shared.has_leased_part.load(Ordering::Acquire) {
             return in_contact.then_some(sequence);
         }
         let raft = &self.dispatch.raft;

@@ -47,7 +47,7 @@ pub(super) struct InboundHandler<'a> {
     /// The proposal of the node's status that is in flight, if any.
     proposal: Option<BoxFuture<'static, ()>>,
     /// Sequence number of the last committed report.
-    committed: watch::Sender<u64>,
+    committed_sequence: watch::Sender<u64>,
     /// Carries heartbeat acknowledgements. If the queue is full, the acknowledgement is dropped, and the next one
     /// covers it.
     out: SessionSender,
@@ -74,7 +74,7 @@ impl<'a> InboundHandler<'a> {
             ingress_error: None,
             proposed_at: None,
             proposal: None,
-            committed,
+            committed_sequence: committed,
             out,
             heartbeats,
             clock_lag_ms: None,
@@ -82,7 +82,7 @@ impl<'a> InboundHandler<'a> {
     }
 
     pub async fn run(mut self, mut messages: Streaming<pb::WorkerMessage>) -> Result<(), ApiError> {
-        let mut idle_deadline = self.refresh()?;
+        let mut idle_deadline = self.sync_status_and_deadline()?;
         // Each message moves the deadline, but the timer is reset only when it fires.
         let idle_timer = sleep_until(idle_deadline);
         tokio::pin!(idle_timer);
@@ -95,7 +95,7 @@ impl<'a> InboundHandler<'a> {
                         if let Some(report) = self.handle_message(message, commits.len())? {
                             commits.push_back(report);
                         }
-                        idle_deadline = self.refresh()?;
+                        idle_deadline = self.sync_status_and_deadline()?;
                     }
                     Ok(None) => return Ok(()),
                     Err(status) => {
@@ -104,14 +104,14 @@ impl<'a> InboundHandler<'a> {
                     }
                 },
                 Some(sequence) = commits.next(), if !commits.is_empty() => {
-                    self.committed.send_replace(sequence?);
+                    self.committed_sequence.send_replace(sequence?);
                 }
                 sequence = self.heartbeats.next_ack() => {
                     let ack = ToWorker::Heard(pb::Heard { sequence });
                     // If the queue is full, the worker's next heartbeat is acknowledged instead.
                     let _ = self.out.try_send(Ok(pb::ManagerMessage { item: Some(ack) }));
                     // Send any pending acknowledgement of reports along with this message.
-                    self.committed.send_modify(|_| {});
+                    self.committed_sequence.send_modify(|_| {});
                 }
                 () = await_optional(&mut self.proposal) => self.heartbeats.retry_deferred(),
                 () = &mut idle_timer => {
@@ -125,7 +125,7 @@ impl<'a> InboundHandler<'a> {
     }
 
     /// Syncs the node's status and returns the new idle deadline. Fails if the session must end.
-    fn refresh(&mut self) -> Result<Instant, ApiError> {
+    fn sync_status_and_deadline(&mut self) -> Result<Instant, ApiError> {
         let dispatch = self.dispatch;
         dispatch.raft.with_view(|view| {
             self.sync_node_status(&view.state)?;
@@ -191,7 +191,7 @@ impl<'a> InboundHandler<'a> {
             }
             Some(FromWorker::Report(report)) => {
                 live_nodes.record_seen(node);
-                return Ok(Some(self.report(report, pending)?));
+                return Ok(Some(self.commit_report(report, pending)?));
             }
             Some(FromWorker::Hello(_)) => {
                 return Err(ApiError::new(Code::InvalidField, "hello came twice"));
@@ -216,7 +216,9 @@ impl<'a> InboundHandler<'a> {
                 self.ingress_error = Some(status.trouble.chars().take(MAX_ERROR_CHARS).collect());
             }
             Some(FromWorker::Load(load)) => {
-                self.dispatch.loads.set_session(self.session, loads::decode(load.requests));
+                self.dispatch
+                    .request_loads
+                    .set_session_counts(self.session, loads::decode(load.requests));
             }
             Some(FromWorker::LogReport(report)) => {
                 self.dispatch.log_targets.record_report(node, self.session, report);
@@ -244,7 +246,11 @@ impl<'a> InboundHandler<'a> {
     }
 
     /// Converts the timestamps of a report to cluster time, and returns the future that commits it.
-    fn report(&mut self, report: pb::Report, pending: usize) -> Result<CommitFuture, ApiError> {
+    fn commit_report(
+        &mut self,
+        report: pb::Report,
+        pending: usize,
+    ) -> Result<CommitFuture, ApiError> {
         if pending >= MAX_PENDING_REPORTS {
             return Err(ApiError::new(Code::Busy, "too many reports wait to be recorded"));
         }

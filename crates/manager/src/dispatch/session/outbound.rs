@@ -35,7 +35,7 @@ pub(super) struct OutboundHandler<'a> {
     sequence: u64,
     report_acks: ReportAcks,
     /// The managers' addresses as last sent.
-    managers: Vec<String>,
+    sent_managers: Vec<String>,
     /// The version of the trusted CAs and revocations that was sent last.
     trust_version: Option<u64>,
     scrape_versions: Option<scraping::ScrapeVersions>,
@@ -45,7 +45,7 @@ pub(super) struct OutboundHandler<'a> {
     secrets: BTreeSet<secrets::FileKey>,
     /// The worker's volume work, as last sent.
     volume_work: Option<pb::VolumeWork>,
-    log_orders: Option<Arc<pb::LogOrders>>,
+    sent_log_targets: Option<Arc<pb::LogOrders>>,
     /// The keeper (another worker that stores this worker's last log lines), as last sent.
     keeper: Option<pb::Keeper>,
     /// The endpoints version that was last sent in a `Withdrawn` message, which means that all workers have
@@ -54,9 +54,9 @@ pub(super) struct OutboundHandler<'a> {
     /// Later endpoints versions that tasks on this worker wait for before they are stopped.
     awaited_versions: BTreeSet<u64>,
     /// The worker's tasks, as last sent.
-    sent: BTreeMap<TaskId, AssignmentState>,
-    /// The task specs that the worker has, which are the specs of the tasks in `sent`.
-    specs: HashSet<RevisionKey>,
+    sent_tasks: BTreeMap<TaskId, AssignmentState>,
+    /// The task specs that the worker has, which are the specs of the tasks in `sent_tasks`.
+    sent_specs: HashSet<RevisionKey>,
     features: WorkerFeatures,
     shared: &'a SharedSessionState,
     /// Whether the worker receives routes and the private keys of their certificates.
@@ -83,18 +83,18 @@ impl<'a> OutboundHandler<'a> {
             out,
             sequence: 0,
             report_acks: ReportAcks::new(),
-            managers: Vec::new(),
+            sent_managers: Vec::new(),
             trust_version: None,
             scrape_versions: None,
             logins: pb::Logins::default(),
             secrets: BTreeSet::new(),
             volume_work: None,
-            log_orders: None,
+            sent_log_targets: None,
             keeper: None,
             withdrawn_version: 0,
             awaited_versions: BTreeSet::new(),
-            sent: BTreeMap::new(),
-            specs: HashSet::new(),
+            sent_tasks: BTreeMap::new(),
+            sent_specs: HashSet::new(),
             features,
             shared,
             serves_routes: false,
@@ -110,7 +110,7 @@ impl<'a> OutboundHandler<'a> {
         mut committed: watch::Receiver<u64>,
         mut requests: mpsc::Receiver<ToWorker>,
     ) -> Result<(), ApiError> {
-        let mut withdrawn = self.dispatch.endpoints.watch_withdrawn();
+        let mut withdrawn = self.dispatch.endpoints.watch_acked_by_all();
         Box::pin(self.send_initial_state(assignments_digest)).await?;
         loop {
             tokio::select! {
@@ -128,7 +128,7 @@ impl<'a> OutboundHandler<'a> {
                 changed = committed.changed() => {
                     if changed.is_err() { return Ok(()) }
                     let sequence = *committed.borrow_and_update();
-                    let sessions = self.dispatch.endpoints.subscribers();
+                    let sessions = self.dispatch.endpoints.subscriber_count();
                     if self.report_acks.on_commit(sequence, Instant::now(), sessions) {
                         self.acknowledge_reports().await?;
                     }
@@ -156,19 +156,19 @@ impl<'a> OutboundHandler<'a> {
         }
         self.update_ingress_role(&view.state);
         self.send_all_endpoints().await?;
-        // The worker does not know which version was reached before this session.
-        let version = self.dispatch.endpoints.withdrawn();
+        // The worker does not know which endpoints version all workers acknowledged before this session.
+        let version = self.dispatch.endpoints.version_acked_by_all();
         self.send_withdrawn(version).await
     }
 
     async fn acknowledge_reports(&mut self) -> Result<(), ApiError> {
-        let sequence = self.report_acks.take();
+        let sequence = self.report_acks.mark_acked();
         self.enqueue(ToWorker::Reported(pb::Reported { sequence })).await
     }
 
     /// Sends the endpoints version that all workers have acknowledged, if a task on this worker waits for it.
     async fn send_withdrawn_if_awaited(&mut self) -> Result<(), ApiError> {
-        let version = self.dispatch.endpoints.withdrawn();
+        let version = self.dispatch.endpoints.version_acked_by_all();
         if self.awaited_versions.first().is_none_or(|awaited| *awaited > version) {
             return Ok(());
         }
@@ -190,8 +190,8 @@ impl<'a> OutboundHandler<'a> {
             heartbeat_period_ms: cluster.heartbeat_period_ms,
             lease_ms: cluster.lease_ms,
             node_name: name,
-            session_id: TaskId(self.mailbox.session).to_string(),
-            now_ms: self.dispatch.clock.date_ms(),
+            session_id: TaskId(self.mailbox.session_id).to_string(),
+            now_ms: self.dispatch.clock.wall_clock_ms(),
         }))
         .await
     }
@@ -217,8 +217,10 @@ impl<'a> OutboundHandler<'a> {
         let node = state.node(self.worker.node).filter(|node| {
             self.features.version >= ClusterVersion::V0_3 && state.is_ingress_node(node)
         });
-        let has_peers = self.dispatch.endpoints.has_several_ingress_nodes.load(SeqCst);
-        let address = node.filter(|_| has_peers).map_or("", |node| &node.description.address);
+        let has_other_ingress_nodes =
+            self.dispatch.endpoints.has_several_ingress_nodes.load(SeqCst);
+        let address =
+            node.filter(|_| has_other_ingress_nodes).map_or("", |node| &node.description.address);
         let has_changed = self.serves_routes != node.is_some()
             || self.ingress_address != address && state.has_routes();
         self.serves_routes = node.is_some();

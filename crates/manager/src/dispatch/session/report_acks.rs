@@ -1,7 +1,7 @@
 //! Delays the acknowledgements of a worker's committed reports, so that they can be sent along with other messages.
 //!
-//! The worker only retains its reports until then, and nothing else waits for the acknowledgement. On a manager with
-//! thousands of workers, each separate acknowledgement would cost as much as an assignment.
+//! The delay is harmless: the worker merely keeps its reports until they are acknowledged. On a manager with thousands
+//! of workers, each separate acknowledgement would cost as much as an assignment.
 
 use std::time::Duration;
 
@@ -28,9 +28,9 @@ impl ReportAcks {
         Self { committed: 0, acked: 0, deadline: Instant::now() }
     }
 
-    /// Records that the reports up to `sequence` are committed, and returns whether to acknowledge them now. A call
-    /// without a higher sequence number means that another message has just been sent. The worker chooses the number,
-    /// so it may have any value.
+    /// Records that the reports up to `sequence` are committed, and returns whether to acknowledge them now. The caller
+    /// repeats the last number to signal that another message has just been sent, which a pending acknowledgement can
+    /// accompany. `sequence` comes from the worker, so it may have any value.
     pub fn on_commit(&mut self, sequence: u64, now: Instant, sessions: usize) -> bool {
         let can_piggyback = sequence <= self.committed;
         if !self.is_pending() {
@@ -52,7 +52,7 @@ impl ReportAcks {
     }
 
     /// Marks all committed reports as acknowledged, and returns the sequence number to send.
-    pub fn take(&mut self) -> u64 {
+    pub fn mark_acked(&mut self) -> u64 {
         self.acked = self.committed;
         self.acked
     }
@@ -71,7 +71,7 @@ mod tests {
         assert_eq!(acks.deadline(), now + DELAY_PER_SESSION * 3);
         // A heartbeat is acknowledged in the meantime.
         assert!(acks.on_commit(1, now, 3));
-        assert_eq!(acks.take(), 1);
+        assert_eq!(acks.mark_acked(), 1);
         assert!(!acks.is_pending());
         // With thousands of sessions the delay is longer, but it is capped, and later reports do not extend it.
         assert!(!acks.on_commit(2, now, 5_000));
@@ -80,7 +80,7 @@ mod tests {
             acks.on_commit(3, now + MAX_DELAY / 2, 5_000),
             "two pending reports are acknowledged immediately"
         );
-        assert_eq!((acks.deadline(), acks.take()), (now + MAX_DELAY, 3));
+        assert_eq!((acks.deadline(), acks.mark_acked()), (now + MAX_DELAY, 3));
         assert!(!acks.on_commit(1, now, 3), "a lower sequence number is ignored");
     }
 }

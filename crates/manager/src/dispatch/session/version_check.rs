@@ -12,7 +12,7 @@ const UNSUPPORTED_SPEC_ERROR: &str = "the worker is of an older release and does
 
 /// Returns whether the task must not be sent to a worker with this feature version. Tasks that have already started are
 /// still sent.
-pub(super) fn is_withheld(
+pub(super) fn must_withhold_task(
     state: &State,
     service: &Service,
     task: &Task,

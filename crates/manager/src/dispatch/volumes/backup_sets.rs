@@ -27,9 +27,9 @@ pub(super) fn quiesced_parts<'a>(
     members.chain([part]).filter(is_quiesced).collect()
 }
 
-/// Adds the repositories of a task's other volumes to restores of the newest backup. After the loss of all hosts, each
-/// part gets its newest backup. The hosts may have been lost in the middle of a set, so the worker checks these
-/// repositories before it chooses a backup.
+/// Adds the repositories of a task's other volumes (*partners*) to restores of the newest backup. Such restores follow
+/// the loss of all hosts, which may have left the newest backup set incomplete. The worker therefore checks the
+/// partners' repositories before it chooses a backup.
 pub(super) fn add_partners(state: &State, restores: &mut [pb::RestorePart]) {
     let groups = LazyCell::new(|| PartGroups::from_state(state));
     for restore in restores {

@@ -29,14 +29,16 @@ fn awaiting_restore<'a>(
 
 /// Returns whether the task must be left out of DNS and of its service's load balancer.
 ///
-/// If each member of a database is a service with one replica, the members reach each other through these names and
-/// addresses. Such a task is not hidden, and only the worker's firewall rules keep clients away.
-pub fn is_hidden(state: &State, task: &Task) -> bool {
+/// The exception is a database whose members are separate services with one replica each. Its members reach each other
+/// through their services' names and addresses, so they are not hidden, and only the worker's firewall rules keep
+/// clients away.
+pub fn is_hidden_from_clients(state: &State, task: &Task) -> bool {
     let is_only_replica = || {
         let mode = state.service(task.service).map(|service| service.spec.mode);
         mode == Some(ServiceMode::Replicated { replicas: 1 })
     };
-    state.awaits_restore(task) && !(is_only_replica() && state.peer_services(task).next().is_some())
+    state.awaits_restore(task)
+        && !(is_only_replica() && state.database_peer_services(task).next().is_some())
 }
 
 pub(super) fn isolated_tasks(
@@ -51,7 +53,8 @@ pub(super) fn isolated_tasks(
 }
 
 fn isolated_task(state: &State, task: &Task) -> pb::IsolatedTask {
-    let services = state.peer_services(task).map(|service| service.id).chain([task.service]);
+    let services =
+        state.database_peer_services(task).map(|service| service.id).chain([task.service]);
     let peers = services.flat_map(|service| state.tasks_of_service(service));
     let peers = peers.filter(|peer| peer.id != task.id);
     let addresses = peers.flat_map(|peer| state.addresses_of_task(peer));
@@ -62,7 +65,8 @@ fn isolated_task(state: &State, task: &Task) -> pb::IsolatedTask {
     }
 }
 
-/// Returns the nodes with an isolated task whose peers may have changed. Every peer has a volume.
+/// Returns the nodes with an isolated task whose peers may have changed. Every peer has a volume, so changes of tasks
+/// without volumes are ignored.
 pub(super) fn nodes_with_changed_peers(state: &State, changes: &StateDiff) -> BTreeSet<NodeId> {
     let mut changed = changes.tasks.iter().filter_map(|change| state.task(change.task));
     if changes.services.is_empty()

@@ -30,14 +30,14 @@ pub(super) struct NamedPart<'a> {
 }
 
 impl NamedPart<'_> {
-    pub fn copy_at(&self, epoch: u64) -> Option<pb::PartCopy> {
-        Some(part_copy(&self.volume.copy(self.volume_name, self.part_name, epoch)))
+    pub fn copy_at_epoch(&self, epoch: u64) -> Option<pb::PartCopy> {
+        Some(part_copy(&self.volume.part_copy(self.volume_name, self.part_name, epoch)))
     }
 
     pub fn stored_copy(&self, epoch: u64, form: Option<StorageKind>) -> pb::StoredCopy {
         let size_bytes = self.volume.spec.size_limit(form);
         pb::StoredCopy {
-            copy: self.copy_at(epoch),
+            copy: self.copy_at_epoch(epoch),
             size_bytes,
             btrfs: form == Some(StorageKind::Btrfs),
         }
@@ -61,7 +61,7 @@ pub(super) fn all_parts(state: &State) -> impl Iterator<Item = NamedPart<'_>> {
     })
 }
 
-pub(super) fn add_work(
+pub(super) fn add_protection_work(
     state: &State,
     node: NodeId,
     volumes: &NodeVolumes,
@@ -100,8 +100,8 @@ fn primary_work(
     };
     Some(pb::ShipPart {
         ticket: secondary.ticket,
-        from: part.copy_at(part.record.epoch),
-        to: part.copy_at(secondary.epoch),
+        from: part.copy_at_epoch(part.record.epoch),
+        to: part.copy_at_epoch(secondary.epoch),
         size_bytes: part.volume.spec.size_bytes,
         node_id: secondary.node.to_string(),
         address: to.address.clone(),
@@ -118,7 +118,7 @@ fn secondary_work(state: &State, part: NamedPart<'_>, secondary: &SecondCopy) ->
         secondary.takeover.as_ref().is_some_and(|takeover| takeover.cause != TakeoverCause::Down);
     pb::HoldPart {
         ticket: secondary.ticket,
-        copy: part.copy_at(secondary.epoch),
+        copy: part.copy_at_epoch(secondary.epoch),
         size_bytes: part.volume.spec.size_bytes,
         from_node_id: part.record.home.to_string(),
         continues: secondary.continues.clone(),
@@ -143,7 +143,7 @@ fn backup_work(state: &State, part: NamedPart<'_>, node: NodeId) -> Option<pb::B
     let BackupRetention { last, hourly, daily, weekly, monthly, yearly } =
         protection.backup_keep.unwrap_or(BackupRetention::DEFAULT).with_default_last();
     Some(pb::BackUpPart {
-        ticket: if run.awaits_repository { run.opening_ticket() } else { run.ticket },
+        ticket: if run.awaits_repository { run.open_repository_ticket() } else { run.ticket },
         work: match run.work {
             BackupOperation::Backup if run.awaits_repository => pb::back_up_part::Work::Open,
             BackupOperation::Backup => pb::back_up_part::Work::Backup,
@@ -165,7 +165,7 @@ fn backup_work(state: &State, part: NamedPart<'_>, node: NodeId) -> Option<pb::B
         subset: record.backups.checks % CHECK_SUBSETS + 1,
         newest: record.backups.last.as_ref().map(|last| last.id.clone()).unwrap_or_default(),
         set: run.set.iter().map(ToString::to_string).collect(),
-        target_has_backups: state.target_has_backups(),
+        target_has_backups: state.backup_target_has_backups(),
     })
 }
 
@@ -219,12 +219,13 @@ pub fn repository(state: &State, volume: &str, part: PartName) -> pb::Repository
         address: settings.part_repository(volume, part),
         password: crate::backup_passwords::for_workers(settings),
         credentials: credentials.map(|content| content.expose().to_vec()).unwrap_or_default(),
-        host: backup_hosts::host(&name, &settings.recoveries_ms),
+        host: backup_hosts::host_name(&name, &settings.recoveries_ms),
     }
 }
 
-/// Encodes the repository for a restore. When a 0.3.0 worker restores the newest backup after a recovery, it searches
-/// only under the host name that it is given, so it gets the previous host name.
+/// Encodes the repository for a restore. A recovery of the cluster changes the restic host name under which backups are
+/// stored. A 0.3.0 worker looks for the newest backup only under the name that it is given, so it gets the previous
+/// name.
 fn repository_for_restore(
     state: &State,
     node: NodeId,
@@ -235,7 +236,7 @@ fn repository_for_restore(
     let mut repository = repository(state, volume, part);
     let is_older = state.node(node).is_some_and(|node| !node.supports(ClusterVersion::V0_4));
     if is_older && id.is_empty() {
-        repository.host = backup_hosts::predecessor(&repository.host).to_owned();
+        repository.host = backup_hosts::name_before_last_recovery(&repository.host).to_owned();
     }
     repository
 }

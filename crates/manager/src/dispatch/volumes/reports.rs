@@ -65,7 +65,7 @@ fn replication_change(
         }
     };
     let (trouble, home_failed) = (bounded_text(&status.trouble), status.home_failed);
-    let has_changed = (secondary.state_after(state), &trouble, home_failed)
+    let has_changed = (secondary.state_after_report(state), &trouble, home_failed)
         != (secondary.state, &secondary.trouble, secondary.home_failed);
     has_changed.then_some(PartChange::Shipped {
         ticket: secondary.ticket,
@@ -83,7 +83,7 @@ fn snapshots_change(
     let reported = report
         .snapshots
         .iter()
-        .find(|reported| reported.copy == part.copy_at(part.record.epoch))?;
+        .find(|reported| reported.copy == part.copy_at_epoch(part.record.epoch))?;
     let recorded = &part.record.snapshots;
     let retained = reported.snapshots.iter().take(MAX_SNAPSHOTS).filter_map(|reported| {
         recorded.iter().find(|recorded| recorded.number == reported.number).cloned().or_else(|| {
@@ -108,9 +108,9 @@ fn takeover_change(
 ) -> Option<PartChange> {
     let secondary = part.record.second.as_ref().filter(|secondary| secondary.node == node)?;
     let order = secondary.takeover.as_ref().filter(|takeover| !takeover.ready)?.order;
-    // Parts that are taken over together share one order number, so the copy must match too.
+    // Parts that are taken over together share one takeover id (`order`), so the copy must match too.
     let is_match = |ready: &&pb::ReadyPart| {
-        ready.takeover == order && ready.copy == part.copy_at(secondary.epoch)
+        ready.takeover == order && ready.copy == part.copy_at_epoch(secondary.epoch)
     };
     let ready = report.ready.iter().find(is_match)?;
     Some(PartChange::Ready { order, is_late: ready.late, error: bounded_text(&ready.error) })
@@ -123,7 +123,7 @@ fn repository_change(
 ) -> Option<PartChange> {
     let run =
         part.record.backups.run.as_ref().filter(|run| run.node == node && run.awaits_repository)?;
-    let opened = report.finished.iter().find(|work| work.ticket == run.opening_ticket())?;
+    let opened = report.finished.iter().find(|work| work.ticket == run.open_repository_ticket())?;
     Some(match bounded_text(&opened.error) {
         None => PartChange::RepositoryOpened { ticket: run.ticket },
         error => PartChange::Finished { ticket: run.ticket, error, backup: None },

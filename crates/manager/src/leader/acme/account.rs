@@ -36,7 +36,7 @@ impl AccountManager {
         let client =
             run_blocking(move || http::build_client(&trusted)).await.map_err(|_| JobInterrupted)?;
         let client =
-            client.map_err(|error| AcmeError::Settings(format!("--acme-ca: {error:#}")))?;
+            client.map_err(|error| AcmeError::InvalidSettings(format!("--acme-ca: {error:#}")))?;
         *cached = Some((ca_pem.clone(), client.clone()));
         Ok(AcmeHttpClient::new(client))
     }
@@ -47,8 +47,8 @@ impl AccountManager {
         let guard = self.creation_lock.lock().await;
         let stored = stored_account(host);
         let binding = host.settings().binding.as_ref();
-        // Users remove an external account binding after it was used, so only a different binding requires a new
-        // account.
+        // The settings may have no external account binding because the user removed it after its use. Only a different
+        // binding therefore requires a new account.
         let matches_binding = |account: &&StoredAccount| {
             binding.is_none_or(|new| Some(&new.key_id) == account.binding_key_id.as_ref())
         };
@@ -59,7 +59,7 @@ impl AccountManager {
         load(existing, http).await
     }
 
-    pub async fn discard(&self, host: &HostJob, url: &str) {
+    pub async fn discard_account(&self, host: &HostJob, url: &str) {
         let directory = host.settings().directory_url().to_owned();
         tracing::info!(directory, "the ACME server no longer accepts the account");
         let before = Some(url.to_owned());
@@ -87,7 +87,9 @@ impl AccountManager {
                 host.propose(CertificateChange::SetAccount { directory, before, account }).await?;
             }
             Err(failure) if failure.is_bad_nonce() => return Err(JobInterrupted),
-            Err(failure) if failure.is_account_gone() => self.discard(host, &existing.url).await,
+            Err(failure) if failure.is_account_gone() => {
+                self.discard_account(host, &existing.url).await
+            }
             Err(failure) => {
                 let reason = failure.user_message(&existing.directory);
                 tracing::warn!(reason, "failed to update the ACME account's mail address");
@@ -134,7 +136,9 @@ async fn create(
     let created = builder.create(&new, directory.clone(), binding.as_ref()).await;
     let (account, credentials) = created.map_err(|error| match AcmeError::from(error) {
         failure if failure.is_temporary(http.last_response()) => failure,
-        failure => AcmeError::Settings(format!("no account: {}", failure.user_message(&directory))),
+        failure => {
+            AcmeError::InvalidSettings(format!("no account: {}", failure.user_message(&directory)))
+        }
     })?;
     let stored = StoredAccount {
         directory: directory.clone(),
@@ -151,8 +155,8 @@ async fn create(
 
 fn external_key(binding: &AcmeBinding) -> Result<ExternalAccountKey, AcmeError> {
     let key = decode_binding_key(binding.hmac_key.expose());
-    let key =
-        key.ok_or_else(|| AcmeError::Settings("the key of --acme-eab is damaged".to_owned()))?;
+    let key = key
+        .ok_or_else(|| AcmeError::InvalidSettings("the key of --acme-eab is damaged".to_owned()))?;
     Ok(ExternalAccountKey::new(binding.key_id.clone(), &key))
 }
 

@@ -30,14 +30,14 @@ const MAX_RESPONSE_BYTES: usize = 1024;
 /// The result of probing port 80 of an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ProbeResult {
-    Workers,
+    OwnWorker,
     ForeignServer,
     Redirect,
     ConnectionRefused,
     /// The probe timed out, or this host has no route to the address.
     Unreachable,
     /// A loopback, link-local or similar address, which is never contacted.
-    Local,
+    LocalAddress,
 }
 
 pub enum DnsCheckResult {
@@ -53,7 +53,7 @@ pub async fn run(host: &mut HostJob) -> Result<AcmeJobOutcome, JobInterrupted> {
     if previous.map(|previous| &previous.problem) != problem.as_ref() {
         let since_ms = previous.map_or(host.date_ms(), |previous| previous.since_ms);
         let dns = problem.map(|problem| DnsProblem { problem, since_ms });
-        host.commit(IssuanceStep::LookedUp(dns)).await?;
+        host.commit_step(IssuanceStep::LookedUp(dns)).await?;
     }
     Ok(AcmeJobOutcome::DnsChecked { points_to_cluster: reaches_cluster })
 }
@@ -67,14 +67,14 @@ pub async fn check_host(host: &HostJob) -> Result<DnsCheckResult, JobInterrupted
         serving_nodes(&host.state).filter_map(|node| node.description.address.parse().ok());
     let workers: Vec<IpAddr> = workers.collect();
     let classify = |address: &IpAddr| match () {
-        () if workers.contains(address) => Some(ProbeResult::Workers),
-        () if is_local(*address) => Some(ProbeResult::Local),
+        () if workers.contains(address) => Some(ProbeResult::OwnWorker),
+        () if is_local(*address) => Some(ProbeResult::LocalAddress),
         () => None,
     };
     let check = if addresses.iter().all(|address| classify(address).is_some()) {
         None
     } else {
-        Some(ensure_self_check(host).await?)
+        Some(ensure_probe_challenge(host).await?)
     };
     let probes = addresses.into_iter().map(async |address| {
         let result = match (classify(&address), &check) {
@@ -122,7 +122,8 @@ fn is_local(address: IpAddr) -> bool {
     }
 }
 
-async fn ensure_self_check(host: &HostJob) -> Result<AcmeChallenge, JobInterrupted> {
+/// Returns the challenge that only this cluster can answer (the self-check), and creates it if none is stored.
+async fn ensure_probe_challenge(host: &HostJob) -> Result<AcmeChallenge, JobInterrupted> {
     let stored = || host.context.raft.view().state.certificates().self_check().cloned();
     if stored().is_none() {
         let new = AcmeChallenge { token: ids::request_id(), answer: ids::request_id() };
@@ -144,7 +145,7 @@ async fn probe(address: SocketAddr, name: &str, check: &AcmeChallenge) -> ProbeR
         }
         let body = read_body(response, MAX_RESPONSE_BYTES).await?;
         let is_ours = body.is_some_and(|body| body.trim_ascii() == check.answer.as_bytes());
-        anyhow::Ok(if is_ours { ProbeResult::Workers } else { ProbeResult::ForeignServer })
+        anyhow::Ok(if is_ours { ProbeResult::OwnWorker } else { ProbeResult::ForeignServer })
     };
     request.await.unwrap_or_else(|error| {
         let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
@@ -157,15 +158,15 @@ impl DnsCheckResult {
     /// Returns the problem that makes an order pointless, if there is one.
     fn blocking_problem(&self) -> Option<String> {
         let Self::Addresses(all) = self else { return self.possible_problem() };
-        if !all.iter().any(|address| address.1 == ProbeResult::Workers) {
+        if !all.iter().any(|address| address.1 == ProbeResult::OwnWorker) {
             return self.possible_problem();
         }
         // One of several workers may be down. But CAs try IPv6 first, and fall back to IPv4 only if the address is
         // unreachable.
         let fails_check = |address: &&ProbedAddress| match address.1 {
-            ProbeResult::Workers | ProbeResult::Unreachable => false,
+            ProbeResult::OwnWorker | ProbeResult::Unreachable => false,
             ProbeResult::ConnectionRefused => address.0.is_ipv6(),
-            ProbeResult::ForeignServer | ProbeResult::Redirect | ProbeResult::Local => true,
+            ProbeResult::ForeignServer | ProbeResult::Redirect | ProbeResult::LocalAddress => true,
         };
         all.iter().find(fails_check).map(ProbedAddress::problem)
     }
@@ -176,7 +177,7 @@ impl DnsCheckResult {
             Self::NoAddress(reason) => Some((*reason).to_owned()),
             Self::Addresses(all) => all
                 .iter()
-                .find(|address| address.1 != ProbeResult::Workers)
+                .find(|address| address.1 != ProbeResult::OwnWorker)
                 .map(ProbedAddress::problem),
         }
     }
@@ -189,7 +190,7 @@ impl ProbedAddress {
         let record =
             if address.is_ipv6() { "AAAA record, which CAs try first" } else { "A record" };
         match result {
-            ProbeResult::Workers | ProbeResult::ForeignServer => {
+            ProbeResult::OwnWorker | ProbeResult::ForeignServer => {
                 format!("{address} is none of our workers: correct the {record}")
             }
             ProbeResult::ConnectionRefused | ProbeResult::Unreachable => format!(
@@ -200,7 +201,7 @@ impl ProbedAddress {
                 "{address} is none of our workers, or a proxy there redirects \
                  /.well-known/acme-challenge/: check that and the {record} ({RETRY_HINT})"
             ),
-            ProbeResult::Local => format!(
+            ProbeResult::LocalAddress => format!(
                 "the leader resolves the name to {address}, which no CA can reach (if only its \
                  /etc/hosts says so, {RETRY_HINT})"
             ),

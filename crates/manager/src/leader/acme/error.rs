@@ -23,9 +23,9 @@ pub enum AcmeError {
     /// The CA did not finish the order in time.
     Timeout,
     /// No order can succeed with the current settings.
-    Settings(String),
+    InvalidSettings(String),
     /// This order cannot be completed.
-    Order(String),
+    OrderFailed(String),
 }
 
 impl From<JobInterrupted> for AcmeError {
@@ -47,7 +47,7 @@ impl From<Error> for AcmeError {
 
 impl From<cluster_identity::routes::RouteCertError> for AcmeError {
     fn from(error: cluster_identity::routes::RouteCertError) -> Self {
-        Self::Order(format!("the CA's certificate is of no use: {}", error_chain(&error)))
+        Self::OrderFailed(format!("the CA's certificate is of no use: {}", error_chain(&error)))
     }
 }
 
@@ -103,7 +103,7 @@ impl AcmeError {
 
     /// Returns whether orders for other hosts would probably fail in the same way.
     pub fn affects_all_hosts(&self, response: ResponseInfo) -> bool {
-        self.is_temporary(response) || matches!(self, Self::Settings(_))
+        self.is_temporary(response) || matches!(self, Self::InvalidSettings(_))
     }
 
     /// Returns the message for users, with the cause and advice.
@@ -136,7 +136,7 @@ impl AcmeError {
             Self::Unreachable(reason) => format!("the leader cannot reach {directory}: {reason}"),
             Self::Validation(reason) => format!("the CA's check failed: {reason}"),
             Self::Timeout => "the CA has not finished the order".to_owned(),
-            Self::Settings(text) | Self::Order(text) => text.clone(),
+            Self::InvalidSettings(text) | Self::OrderFailed(text) => text.clone(),
         }
     }
 }

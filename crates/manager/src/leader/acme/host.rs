@@ -1,5 +1,5 @@
-//! The context of an ACME job for one host name. The job reads from one view of the state, and its writes succeed only
-//! if the host's issuance was not modified concurrently.
+//! The context of an ACME job for one host name. The job reads from one view of the state. Its writes succeed only if
+//! the host's issuance (the stored progress of obtaining its certificate) was not modified concurrently.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ impl HostJob {
     }
 
     pub fn date_ms(&self) -> u64 {
-        self.context.clock.date_ms()
+        self.context.clock.wall_clock_ms()
     }
 
     pub async fn propose(
@@ -51,7 +51,7 @@ impl HostJob {
         })
     }
 
-    pub async fn commit(&mut self, step: IssuanceStep) -> Result<(), JobInterrupted> {
+    pub async fn commit_step(&mut self, step: IssuanceStep) -> Result<(), JobInterrupted> {
         let step = IssuanceUpdate { host: self.name.clone(), version: self.issuance.version, step };
         let (index, reply) = self.propose(CertificateChange::Advance(vec![step])).await?;
         let state = self.context.raft.view().state;
@@ -76,7 +76,7 @@ impl HostJob {
     /// Waits until all live workers serve the challenges that are stored now, or until the timeout.
     pub async fn wait_for_workers(&self) {
         let version = self.context.raft.view().state.endpoints_version();
-        let mut acked = self.context.dispatch.endpoints.watch_withdrawn();
+        let mut acked = self.context.dispatch.endpoints.watch_acked_by_all();
         let all_acked = acked.wait_for(|acked| *acked >= version);
         if tokio::time::timeout(PROPAGATION_TIMEOUT, all_acked).await.is_err() {
             tracing::debug!(host = self.name, version, "not all workers have the challenge");

@@ -31,7 +31,8 @@ pub async fn rotate_account_keys(
     let (host, accounts) =
         (HostJob::new(&context, &state, String::new()), AccountManager::default());
     let mut results = Vec::new();
-    // Storing an account moves it to the front, so beginning with the last one preserves their order.
+    // Storing an account moves it to the front of the list, so iterating in reverse preserves the order of the
+    // accounts.
     for old in state.certificates().accounts().iter().rev() {
         let result = Box::pin(rotate(&host, &accounts, old, force)).await;
         tracing::info!(
@@ -54,7 +55,7 @@ async fn rotate(
     let mut result = AcmeKeyRotation { directory: old.directory.clone(), ..Default::default() };
     match change_key(host, accounts, old).await {
         Ok(key) => {
-            if store(host, old, Some(AcmeAccount { key, ..old.clone() })).await.is_err() {
+            if store_account(host, old, Some(AcmeAccount { key, ..old.clone() })).await.is_err() {
                 result.error = "the CA accepted a new key, but storing it failed".to_owned();
             }
         }
@@ -68,7 +69,7 @@ async fn rotate(
                 if !deactivate(host, accounts, old).await.unwrap_or(false) {
                     result.error.push_str("; the account could not be deactivated either, so a stolen key may still work");
                 }
-                result.discarded = store(host, old, None).await.is_ok();
+                result.discarded = store_account(host, old, None).await.is_ok();
             }
         }
     }
@@ -100,7 +101,7 @@ async fn deactivate(
 }
 
 /// Replaces the stored account, or removes it.
-async fn store(
+async fn store_account(
     host: &HostJob,
     old: &AcmeAccount,
     new: Option<AcmeAccount>,

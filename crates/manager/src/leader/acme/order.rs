@@ -29,8 +29,8 @@ use crate::route_ca;
 const ORDER_TIMEOUT: Duration = Duration::from_secs(180);
 const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Upper limit for `Retry-After` while an order is in progress, because the name may have no certificate in the
-/// meantime.
+/// Upper limit for the CA's `Retry-After` while an order is polled. A long delay could leave the host name without a
+/// certificate for that time.
 const MAX_POLL_RETRY_AFTER: Duration = Duration::from_secs(30);
 /// Maximum number of retries after `badNonce`. A CA may reject any nonce.
 const MAX_BAD_NONCES: u32 = 20;
@@ -45,7 +45,7 @@ pub async fn run(
     accounts: &AccountManager,
 ) -> Result<AcmeJobOutcome, JobInterrupted> {
     let (result, response) = match accounts.http_client(host).await {
-        Ok(http) => (obtain(host, accounts, &http).await, http.last_response()),
+        Ok(http) => (obtain_certificate(host, accounts, &http).await, http.last_response()),
         Err(failure) => (Err(failure), ResponseInfo::default()),
     };
     let failure = match result {
@@ -72,7 +72,7 @@ pub async fn run(
     let stored = failed_order(&host.state, &host.name, &problem, retry_after_ms, host.date_ms());
     let (keeps_order, reason) =
         (is_slow || is_temporary && stored.count < MAX_ORDER_ATTEMPTS, stored.problem.clone());
-    host.commit(IssuanceStep::Failed { failure: stored, keeps_order }).await?;
+    host.commit_step(IssuanceStep::Failed { failure: stored, keeps_order }).await?;
     tracing::warn!(host = host.name, reason, "failed to obtain a certificate");
     Ok(if failure.affects_all_hosts(response) {
         AcmeJobOutcome::CaFailed
@@ -81,7 +81,7 @@ pub async fn run(
     })
 }
 
-async fn obtain(
+async fn obtain_certificate(
     host: &mut HostJob,
     accounts: &AccountManager,
     http: &AcmeHttpClient,
@@ -104,7 +104,7 @@ async fn obtain(
                 bad_nonces += 1;
             }
             (Err(failure), Some(url)) if failure.is_account_gone() && !has_new_account => {
-                accounts.discard(host, &url).await;
+                accounts.discard_account(host, &url).await;
                 has_new_account = true;
             }
             (result, _) => return result,
@@ -157,7 +157,7 @@ async fn create_order(
         None => account.new_order(&new()).await?,
     };
     if order.url().len() > MAX_URL_BYTES {
-        return Err(AcmeError::Order("the CA's URL of the order is too long".to_owned()));
+        return Err(AcmeError::OrderFailed("the CA's URL of the order is too long".to_owned()));
     }
     let stored = StoredOrder {
         url: order.url().to_owned(),
@@ -165,7 +165,7 @@ async fn create_order(
         profile,
         key_pem: Secret::new(new_key()?.expose().to_owned()),
     };
-    host.commit(IssuanceStep::Ordered(stored)).await?;
+    host.commit_step(IssuanceStep::Ordered(stored)).await?;
     Ok(order)
 }
 
@@ -177,7 +177,7 @@ fn check_profile(account: &Account, profile: &str) -> Result<(), AcmeError> {
     }
     offered.sort_unstable();
     let offered = if offered.is_empty() { "none".to_owned() } else { offered.join(", ") };
-    Err(AcmeError::Settings(format!(
+    Err(AcmeError::InvalidSettings(format!(
         "the CA has no profile `{profile}` (it offers {offered}); change `cluster update \
          --acme-profile`"
     )))
@@ -227,7 +227,7 @@ async fn complete_order(
     let until = cluster_identity::format_date(chain.not_after);
     let source = CertificateSource::Acme { directory: host.settings().directory_url().to_owned() };
     let certificate = route_ca::to_stored_certificate(chain, source).into();
-    host.commit(IssuanceStep::Issued { certificate, at_ms }).await?;
+    host.commit_step(IssuanceStep::Issued { certificate, at_ms }).await?;
     tracing::info!(host = host.name, until, "certificate obtained");
     Ok(())
 }
@@ -245,17 +245,17 @@ async fn respond_to_challenge(host: &mut HostJob, order: &mut Order) -> Result<(
     }
     let Some(mut offered) = authorization.challenge(ChallengeType::Http01) else {
         let problem = "the CA offers no check by HTTP-01 for this name; upload a certificate";
-        return Err(AcmeError::Order(problem.to_owned()));
+        return Err(AcmeError::OrderFailed(problem.to_owned()));
     };
     let token = offered.token.clone();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
     if !(1..=MAX_TOKEN_BYTES).contains(&token.len()) || !token.chars().all(is_allowed) {
-        return Err(AcmeError::Order("the CA's token is not in base64url".to_owned()));
+        return Err(AcmeError::OrderFailed("the CA's token is not in base64url".to_owned()));
     }
     let challenge =
         AcmeChallenge { token, answer: offered.key_authorization().as_str().to_owned() };
     if host.context.raft.view().state.certificates().challenge(&host.name) != Some(&challenge) {
-        host.commit(IssuanceStep::Challenged(challenge)).await?;
+        host.commit_step(IssuanceStep::Challenged(challenge)).await?;
     }
     if offered.status != ChallengeStatus::Pending {
         return Ok(());
@@ -291,5 +291,5 @@ async fn fetch_order_error(order: &mut Order) -> Result<AcmeError, AcmeError> {
         }
     }
     let message = order_error.unwrap_or_else(|| "it gives no reason".to_owned());
-    Ok(AcmeError::Order(format!("the CA gave the order up: {message}")))
+    Ok(AcmeError::OrderFailed(format!("the CA gave the order up: {message}")))
 }

@@ -1,7 +1,7 @@
-//! Fetches the CA's suggested renewal window for a certificate (RFC 9773). A CA moves the window forward before it
-//! revokes a certificate.
+//! Fetches the CA's suggested renewal window for a certificate (RFC 9773). Before a CA revokes a certificate, it moves
+//! the window to an earlier time, so that the certificate is replaced first.
 
-use cluster_identity::routes::renewal_id_parts;
+use cluster_identity::routes::acme_renewal_id;
 use cluster_model::ingress::certificates::IssuanceStep;
 use cluster_planner::acme::AcmeJobOutcome;
 use instant_acme::{CertificateIdentifier, Error, SuggestedWindow};
@@ -17,7 +17,7 @@ pub fn certificate_id(host: &HostJob) -> Option<CertificateIdentifier<'static>> 
     let certificate = host.issuance.certificate.as_ref()?;
     let is_known = certificate.is_issued_by(host.settings().directory_url())
         && certificate.not_after_ms > host.date_ms();
-    let (issuer, serial) = renewal_id_parts(&certificate.chain_pem).filter(|_| is_known)?;
+    let (issuer, serial) = acme_renewal_id(&certificate.chain_pem).filter(|_| is_known)?;
     Some(CertificateIdentifier::new(issuer.into(), serial.into()))
 }
 
@@ -33,11 +33,11 @@ pub async fn fetch_renewal_info(
         let account = account::load(&stored, &accounts.http_client(host).await?).await?;
         Ok::<_, AcmeError>(account.renewal_info(&id).await?)
     };
-    let again_in_ms = match request.await {
+    let retry_after_ms = match request.await {
         Ok((info, wait)) => {
             let window = window_to_ms(&info.suggested_window);
             if let Some((start_ms, end_ms)) = window.filter(|_| window != host.issuance.window_ms) {
-                host.commit(IssuanceStep::Window { start_ms, end_ms }).await?;
+                host.commit_step(IssuanceStep::Window { start_ms, end_ms }).await?;
                 if let Some(reason) = info.explanation_url {
                     tracing::info!(host = host.name, reason, "the CA moved the renewal");
                 }
@@ -51,7 +51,7 @@ pub async fn fetch_renewal_info(
             Some(RETRY_DELAY_MS)
         }
     };
-    Ok(AcmeJobOutcome::RenewalQueried { subject: obtained_ms, retry_after_ms: again_in_ms })
+    Ok(AcmeJobOutcome::RenewalQueried { subject: obtained_ms, retry_after_ms })
 }
 
 /// Returns the window in Unix milliseconds. A window that does not end after its start must be treated as no response.

@@ -1,7 +1,7 @@
 //! Revokes certificates whose keys are compromised (RFC 8555, section 7.6).
 //!
-//! A revocation stays in the state until the CA has accepted it or the certificate has expired. A new leader therefore
-//! continues it, and a refusal remains a warning for as long as the key can be abused.
+//! A pending revocation stays in the state until the CA has accepted it or the certificate has expired. A new leader
+//! therefore retries it, and if the CA refuses it, users see a warning for as long as the key can be abused.
 
 use std::time::Duration;
 
@@ -95,10 +95,13 @@ async fn send_revocation(
     // The account's key may have been rotated since this pass began.
     let state = host.context.raft.view().state;
     let stored = state.certificates().account(&revocation.directory);
-    let stored = stored
-        .ok_or_else(|| AcmeError::Settings("the cluster has no account with its CA".into()))?;
-    let certificate = CertificateDer::from_pem_slice(revocation.chain_pem.as_bytes())
-        .map_err(|error| AcmeError::Order(format!("failed to read the certificate: {error}")))?;
+    let stored = stored.ok_or_else(|| {
+        AcmeError::InvalidSettings("the cluster has no account with its CA".into())
+    })?;
+    let certificate =
+        CertificateDer::from_pem_slice(revocation.chain_pem.as_bytes()).map_err(|error| {
+            AcmeError::OrderFailed(format!("failed to read the certificate: {error}"))
+        })?;
     let request = RevocationRequest { certificate: &certificate, reason };
     match account::load(stored, http).await?.revoke(&request).await.map_err(AcmeError::from) {
         Err(failure) if failure.is_already_revoked() => Ok(()),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cluster_daemon::{error_chain, run_blocking};
-use cluster_input::quote::{one_line, shortened};
+use cluster_input::quote::{one_line, truncate_with_ellipsis};
 use cluster_model::State;
 use cluster_model::alerts::{AlertDestination, AlertTargetSpec, MailSettings};
 use cluster_model::secrets::{FileContent, FileKind};
@@ -51,7 +51,7 @@ impl DeliveryConfig {
     }
 
     /// Returns whether the target is a dead man's switch, which receives periodic pings instead of messages.
-    pub fn is_alive_ping(&self) -> bool {
+    pub fn is_dead_mans_switch(&self) -> bool {
         matches!(self.destination, AlertDestination::Alive { .. })
     }
 }
@@ -59,7 +59,7 @@ impl DeliveryConfig {
 /// The reason why a message was not delivered to a target.
 #[derive(Debug)]
 pub struct DeliveryError {
-    /// Contains at most the scheme and host of a URL.
+    /// The error text. It never contains more of a URL than the scheme and host, because the path is a credential.
     pub reason: String,
     pub retry_after: Option<Duration>,
     pub scope: DeliveryErrorScope,
@@ -80,7 +80,7 @@ pub enum DeliveryErrorScope {
 
 impl DeliveryError {
     pub fn new(reason: &str) -> Self {
-        let reason = shortened(&one_line(reason), MAX_REASON_CHARS);
+        let reason = truncate_with_ellipsis(&one_line(reason), MAX_REASON_CHARS);
         Self { reason, retry_after: None, scope: DeliveryErrorScope::Target }
     }
 }

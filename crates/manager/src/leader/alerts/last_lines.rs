@@ -21,8 +21,8 @@ use super::render::sanitize_line;
 use crate::api::control::logs;
 use crate::context::ManagerContext;
 
-/// Sending a message without lines is better than sending it late. This timeout is longer than the wait for another
-/// manager, which may be dead.
+/// Timeout for fetching the lines, because a message without lines is better than a late one. It is longer than the
+/// time for which the log request waits for another manager, so that a dead manager does not use it up.
 const FETCH_TIMEOUT: Duration = Duration::from_millis(2500);
 
 type LinesCell = Arc<OnceCell<Arc<[String]>>>;

@@ -110,7 +110,8 @@ impl MailClient {
         let _ = timeout(QUIT_TIMEOUT, Box::pin(connection.abort())).await;
         let RecipientReplies { accepted, mut errors } =
             replies.map_err(|error| to_delivery_error(&error))?;
-        // Temporary refusals come first, because they are the reason why the message stays pending.
+        // Sort temporary refusals first: the first error is reported, and only temporary refusals keep the message
+        // pending.
         errors.sort_by_key(|(_, error)| rejects_recipient(error));
         let Some((_, first)) = errors.first() else { return Ok(()) };
         let names: Vec<&str> = errors.iter().map(|(address, _)| address.as_str()).collect();

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use cluster_input::quote::{one_line, shortened};
+use cluster_input::quote::{one_line, truncate_with_ellipsis};
 use cluster_model::alerts::{AlertMessage, AlertPhase, WarningKind, WebhookFormat};
 use cluster_model::{State, TaskId};
 use serde_json::{Value, json};
@@ -36,7 +36,7 @@ pub struct Notification {
     pub alert_id: Option<String>,
     pub cluster: String,
     pub message: AlertMessage,
-    pub lines: Vec<String>,
+    pub log_lines: Vec<String>,
 }
 
 impl Notification {
@@ -47,11 +47,11 @@ impl Notification {
             alert_id: message.trouble.map(|(id, _)| format_id(id)),
             cluster: state.cluster().map(|cluster| cluster.name.clone()).unwrap_or_default(),
             message: message.clone(),
-            lines: lines.to_vec(),
+            log_lines: lines.to_vec(),
         }
     }
 
-    pub fn test(state: &State, target: &str, at_ms: u64) -> Self {
+    pub fn new_test(state: &State, target: &str, at_ms: u64) -> Self {
         let message = AlertMessage {
             id: random_id(),
             phase: AlertPhase::Test,
@@ -85,15 +85,15 @@ pub fn sanitize_line(line: &[u8]) -> String {
         let rest = part.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';' || c == ':');
         plain.extend(rest.strip_prefix('m').map_or(["\x1b[", part], |rest| ["", rest]));
     }
-    shortened(&one_line(&plain), MAX_LINE_CHARS)
+    truncate_with_ellipsis(&one_line(&plain), MAX_LINE_CHARS)
 }
 
 pub fn subject(notification: &Notification) -> String {
-    shortened(&notification.title(), MAX_SUBJECT_CHARS)
+    truncate_with_ellipsis(&notification.title(), MAX_SUBJECT_CHARS)
 }
 
 pub fn plain_text(notification: &Notification) -> String {
-    plain_excerpt(notification, &notification.message.details, &notification.lines)
+    plain_excerpt(notification, &notification.message.details, &notification.log_lines)
 }
 
 fn plain_excerpt(notification: &Notification, details: &[String], lines: &[String]) -> String {
@@ -121,7 +121,7 @@ pub fn body(notification: &Notification, format: WebhookFormat) -> String {
     match format {
         WebhookFormat::Json => {
             let at = UNIX_EPOCH + Duration::from_millis(message.at_ms.min(MAX_TIMESTAMP_MS));
-            let objects = || message.objects.iter().map(|object| WarningKind::split(object));
+            let objects = || message.objects.iter().map(|object| WarningKind::split_qualified(object));
             json!({
                 "id": notification.id,
                 "trouble": notification.alert_id,
@@ -132,7 +132,7 @@ pub fn body(notification: &Notification, format: WebhookFormat) -> String {
                 "objects": objects().map(|(object, _)| object).collect::<Vec<_>>(),
                 "at": humantime::format_rfc3339_seconds(at).to_string(),
                 "text": plain_text(notification),
-                "lines": notification.lines,
+                "lines": notification.log_lines,
             })
             .to_string()
         }
@@ -251,7 +251,7 @@ fn shorten_to_fit(
     fits: impl Fn(&str) -> bool,
     render: impl Fn(&Notification, &[String], &[String]) -> String,
 ) -> String {
-    let (mut details, mut lines) = (&notification.message.details[..], &notification.lines[..]);
+    let (mut details, mut lines) = (&notification.message.details[..], &notification.log_lines[..]);
     loop {
         let text = render(notification, details, lines);
         match (fits(&text), lines, details) {
@@ -344,8 +344,8 @@ mod tests {
 
     #[test]
     fn json_separates_warning_kind_from_object() {
-        let mut notification = Notification::test(&State::default(), "ops", 0);
-        notification.message.objects = vec![WarningKind::BackupFailed.qualify("volume db")];
+        let mut notification = Notification::new_test(&State::default(), "ops", 0);
+        notification.message.objects = vec![WarningKind::BackupFailed.qualify_object("volume db")];
         let sent = json_body(&notification, WebhookFormat::Json);
         assert_eq!(sent["warning"], "backup_failed");
         assert_eq!(sent["objects"], json!(["volume db"]));

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use self::rounds::DeliveryRounds;
 use super::channel::{AlertChannel, DeliveryConfig, DeliveryError, DeliveryErrorScope};
 use super::last_lines::LastLinesCache;
-use super::{Notification, change};
+use super::{Notification, propose_change};
 use crate::context::ManagerContext;
 
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ impl AlertSender {
     }
 
     pub async fn run(mut self, lines: LastLinesCache, mut wake: watch::Receiver<()>) {
-        if self.config.is_alive_ping() {
+        if self.config.is_dead_mans_switch() {
             return self.run_alive_pings().await;
         }
         let mut rounds = DeliveryRounds::new(self.config.recipients());
@@ -88,7 +88,7 @@ impl AlertSender {
                 return;
             }
             next_round = None;
-            rounds.begin_next();
+            rounds.begin_next_round();
         }
     }
 
@@ -119,7 +119,7 @@ impl AlertSender {
             DeliveryErrorScope::Target => {}
             DeliveryErrorScope::Message => rounds.postpone(id),
             DeliveryErrorScope::Recipients { accepted, rejected } => {
-                if rounds.record(id, accepted, rejected) {
+                if rounds.record_recipients(id, accepted, rejected) {
                     tracing::warn!(
                         reason = error.reason,
                         "an alert reached only some of its recipients"
@@ -138,14 +138,15 @@ impl AlertSender {
 
     async fn run_alive_pings(mut self) {
         loop {
-            // A leader that has lost its quorum must stop pinging too.
+            // This read fails on a leader that has lost its quorum. The pings then stop, so that the target raises its
+            // alarm.
             let Ok(view) = self.context.read(false).await else {
                 sleep(MIN_RETRY_DELAY).await;
                 continue;
             };
             let is_failing = self.stored_failure_reason().is_some();
             let notification =
-                Notification::test(&view.state, &self.name, self.context.clock.now_ms());
+                Notification::new_test(&view.state, &self.name, self.context.clock.now_ms());
             drop(view);
             let wait = match self.send(&notification, &BTreeSet::new()).await {
                 Ok(()) => {
@@ -186,7 +187,7 @@ impl AlertSender {
         tracing::debug!(name = self.name, "an alert was delivered");
         self.backoff.reset();
         let delivered = AlertChange::Delivered { target: self.name.clone(), message };
-        while change(&self.context, delivered.clone()).await.is_err() {
+        while propose_change(&self.context, delivered.clone()).await.is_err() {
             sleep(MIN_RETRY_DELAY).await;
         }
     }
@@ -194,15 +195,17 @@ impl AlertSender {
     /// Records a delivery failure, and returns the delay before the next attempt.
     async fn record_failure(&mut self, error: DeliveryError) -> Duration {
         let DeliveryError { reason, retry_after, scope } = error;
-        // A single rate limit response is not a failure.
+        // A rate limit response is recorded as a failure only if the previous attempt failed too.
         let is_throttled = retry_after.is_some() && matches!(scope, DeliveryErrorScope::Target);
         let is_failure = !is_throttled || self.backoff.attempts() > 0;
         if is_failure && self.stored_failure_reason().as_ref() != Some(&reason) {
             tracing::warn!(name = self.name, reason, "failed to deliver to an alert target");
             // If this proposal fails, the next attempt records the failure.
-            let _ =
-                change(&self.context, AlertChange::Failed { target: self.name.clone(), reason })
-                    .await;
+            let _ = propose_change(
+                &self.context,
+                AlertChange::Failed { target: self.name.clone(), reason },
+            )
+            .await;
         }
         let requested = retry_after.unwrap_or_default().clamp(MIN_RETRY_DELAY, MAX_RETRY_AFTER);
         self.backoff.next_delay().max(requested)

@@ -130,7 +130,8 @@ fn parse_headers(secret: &[u8]) -> anyhow::Result<HeaderMap> {
     for (name, value) in parsed {
         let (name, mut value) = (HeaderName::try_from(name)?, HeaderValue::try_from(value)?);
         value.set_sensitive(true);
-        // A fixed length, copied from an example request, would truncate messages.
+        // Ignore headers that set the body length: a `Content-Length` that the user copied from an example request
+        // would truncate messages.
         if name != CONTENT_LENGTH && name != TRANSFER_ENCODING {
             headers.try_append(name, value)?;
         }

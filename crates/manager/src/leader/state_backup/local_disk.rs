@@ -8,7 +8,7 @@ const MARKER: &str = "local-disk-is-intended";
 const SYSTEM_DIRECTORIES: [&str; 2] = ["/", "/var/lib"];
 
 /// Returns a warning if the target is on the system disk. This function blocks while a file server hangs.
-pub fn warning(target: &Path) -> Option<String> {
+pub fn system_disk_warning(target: &Path) -> Option<String> {
     let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
     let device = |path: &Path| mounted_device(&mountinfo, &path.canonicalize().ok()?);
     let target_device = target.ancestors().find_map(device)?;
@@ -58,10 +58,14 @@ mod tests {
     #[test]
     fn only_unmarked_directory_on_system_disk_warns() {
         let directory = tempfile::tempdir_in("/var/tmp").unwrap();
-        assert!(warning(&directory.path().join("not/mounted")).is_some());
-        assert!(warning(directory.path()).is_some());
+        assert!(system_disk_warning(&directory.path().join("not/mounted")).is_some());
+        assert!(system_disk_warning(directory.path()).is_some());
         std::fs::write(directory.path().join(MARKER), "").unwrap();
-        assert_eq!(warning(directory.path()), None);
-        assert_eq!(warning(Path::new("/proc/backups")), None, "it is on another file system");
+        assert_eq!(system_disk_warning(directory.path()), None);
+        assert_eq!(
+            system_disk_warning(Path::new("/proc/backups")),
+            None,
+            "it is on another file system"
+        );
     }
 }

@@ -19,8 +19,8 @@ pub fn temporary_directory(target: &str) -> Option<&'static str> {
     TEMPORARY_DIRECTORIES.into_iter().find(|directory| path.starts_with(directory))
 }
 
-/// Fails if the resolved target is in a private temporary directory of this process. Admission cannot see symbolic links,
-/// and earlier releases accepted such targets.
+/// Fails if the resolved target is in a private temporary directory of this process. The API's validation is not
+/// enough, because it cannot see symbolic links, and earlier releases accepted such targets.
 pub fn refuse_private_tmp(target: &str) -> anyhow::Result<()> {
     let Some(directory) = temporary_directory(target) else { return Ok(()) };
     let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();

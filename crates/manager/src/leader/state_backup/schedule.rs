@@ -12,7 +12,7 @@ const MAX_DOUBLINGS: u32 = 4;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateFingerprint {
     /// The target and its credentials.
-    pub access: u64,
+    pub target_access: u64,
     /// The newest backups of volume data.
     pub backups: u64,
     /// Services, volumes, secrets and configs.
@@ -23,7 +23,7 @@ pub struct StateFingerprint {
 pub struct BackupSchedule {
     /// The fingerprint of the last attempt. It is `None` on a new leader, which does not know its predecessor's last
     /// backup.
-    attempted: Option<StateFingerprint>,
+    last_fingerprint: Option<StateFingerprint>,
     /// When the last attempt started, or when it failed.
     attempted_at_ms: u64,
     failures: u32,
@@ -36,22 +36,24 @@ impl BackupSchedule {
     /// Returns whether a backup is due, and if so records it as started.
     pub fn start_if_due(&mut self, fingerprint: StateFingerprint, now_ms: u64) -> bool {
         let waited_ms = now_ms.saturating_sub(self.attempted_at_ms);
-        let is_due = match self.attempted {
-            Some(attempted) if attempted.access == fingerprint.access => match self.failures {
-                0 if attempted.backups != fingerprint.backups => {
-                    self.throttled_until_ms <= now_ms + (MAX_BURST - 1) * MIN_INTERVAL_MS
+        let is_due = match self.last_fingerprint {
+            Some(attempted) if attempted.target_access == fingerprint.target_access => {
+                match self.failures {
+                    0 if attempted.backups != fingerprint.backups => {
+                        self.throttled_until_ms <= now_ms + (MAX_BURST - 1) * MIN_INTERVAL_MS
+                    }
+                    0 if attempted.specs != fingerprint.specs => self.throttled_until_ms <= now_ms,
+                    0 => waited_ms >= HOUR_MS,
+                    failures => waited_ms >= MIN_INTERVAL_MS << (failures - 1).min(MAX_DOUBLINGS),
                 }
-                0 if attempted.specs != fingerprint.specs => self.throttled_until_ms <= now_ms,
-                0 => waited_ms >= HOUR_MS,
-                failures => waited_ms >= MIN_INTERVAL_MS << (failures - 1).min(MAX_DOUBLINGS),
-            },
+            }
             _ => {
                 *self = Self::default();
                 true
             }
         };
         if is_due {
-            (self.attempted, self.attempted_at_ms) = (Some(fingerprint), now_ms);
+            (self.last_fingerprint, self.attempted_at_ms) = (Some(fingerprint), now_ms);
             self.throttled_until_ms = self.throttled_until_ms.max(now_ms) + MIN_INTERVAL_MS;
         }
         is_due
@@ -108,7 +110,7 @@ mod tests {
     #[test]
     fn failures_back_off_until_credentials_change() {
         let fingerprint =
-            |second| StateFingerprint { access: second / 3000, backups: second, specs: 0 };
+            |second| StateFingerprint { target_access: second / 3000, backups: second, specs: 0 };
         assert_eq!(
             start_times(3100, false, fingerprint),
             [0, 60, 180, 420, 900, 1860, 2820, 3000, 3060]

@@ -2,7 +2,7 @@
 
 use cluster_daemon::error_chain;
 use cluster_restic::{
-    ResticError, ResticRepository, ResticSnapshot, SnapshotLabel, SnapshotRetention,
+    NewSnapshotMetadata, ResticError, ResticRepository, ResticSnapshot, SnapshotRetention,
 };
 
 use super::{STATE_FILE, STATE_METHOD};
@@ -19,7 +19,7 @@ pub async fn store(
     state: &[u8],
     snapshots: &[ResticSnapshot],
 ) -> Result<(), ResticError> {
-    let label = SnapshotLabel { host, method: STATE_METHOD, is_set_aside: false };
+    let label = NewSnapshotMetadata { host, method: STATE_METHOD, is_set_aside: false };
     match Box::pin(repository.store_bytes(label, STATE_FILE, state)).await {
         Ok(_) => {}
         Err(ResticError::Full { .. }) => {

@@ -26,7 +26,10 @@ pub struct BackupInputs {
 
 /// Fetches the state snapshot and the other inputs from a backup target. The snapshot stays in memory, because it
 /// contains the cluster's keys unencrypted.
-pub fn fetch(cli: &RecoverArgs, target: &str) -> anyhow::Result<(Vec<u8>, BackupInputs)> {
+pub fn fetch_state_backup(
+    cli: &RecoverArgs,
+    target: &str,
+) -> anyhow::Result<(Vec<u8>, BackupInputs)> {
     let read = |option: &str, file: &Path| {
         fs::read(file).with_context(|| format!("cannot read {} ({option})", file.display()))
     };

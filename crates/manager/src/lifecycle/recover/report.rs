@@ -23,7 +23,7 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
     let cluster = state.cluster().map_or("", |cluster| cluster.name.as_str());
     line("cluster", &format!("{cluster} (id {})", source.cluster_id));
     match &source.kind {
-        SourceKind::Data { survivor, .. } => {
+        SourceKind::DataDir { survivor, .. } => {
             line(
                 "from",
                 &format!(
@@ -44,7 +44,7 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
     }
     let ready = state.nodes().filter(|node| node.state == NodeState::Ready).count();
     line("kept", &format!("the state as of log index {index}, term {term}"));
-    line("", &format!("state hash {}", source.hash));
+    line("", &format!("state hash {}", source.state_hash));
     let services = state.services().filter(|service| !service.removed).count();
     line(
         "",
@@ -55,7 +55,7 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
         ),
     );
     match &source.kind {
-        SourceKind::Data { committed, snapshot, .. } => {
+        SourceKind::DataDir { commit_index: committed, snapshot_index: snapshot, .. } => {
             if *snapshot > 0 {
                 line("", &format!("its own snapshot covers it up to index {snapshot}"));
             }
@@ -87,18 +87,19 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
             line("", "workers that joined since then must join again with empty folders");
         }
     }
-    if matches!(source.kind, SourceKind::Data { .. }) && cli.data_dir.join("removed.json").exists()
+    if matches!(source.kind, SourceKind::DataDir { .. })
+        && cli.data_dir.join("removed.json").exists()
     {
         line(
             "beware",
             "this manager was removed from the cluster: the others may hold a newer state",
         );
     }
-    for (position, manager) in source.dropped.iter().enumerate() {
+    for (position, manager) in source.dropped_managers.iter().enumerate() {
         let label = if position == 0 { "dropped" } else { "" };
         line(label, &format!("manager {} (id {}, {})", manager.name, manager.id, manager.address));
     }
-    if !source.dropped.is_empty() {
+    if !source.dropped_managers.is_empty() {
         line("", "they must be off for good; each may join again with an empty data folder");
     }
     // Each run generates a new id, so a dry run must not show one.
@@ -161,14 +162,18 @@ pub fn volume_summary(state: &State) -> String {
             volume.parts.iter().filter(|(name, _)| !matches!(name, PartName::Node(_)))
         {
             // Writing to a String cannot fail.
-            let _ =
-                writeln!(text, "  {:<24} {}", format!("{name}/{part_name}"), part_outcome(part));
+            let _ = writeln!(
+                text,
+                "  {:<24} {}",
+                format!("{name}/{part_name}"),
+                describe_part_recovery(part)
+            );
         }
     }
     text + "Parts of nodes, plain folders and binds have no backups, and begin empty.\n"
 }
 
-fn part_outcome(part: &Part) -> String {
+fn describe_part_recovery(part: &Part) -> String {
     // A restore of a specific backup continues, for example one started by `volume restore --as`.
     if let Some(RestoreOrigin::Backup { volume, part, id, .. }) =
         part.restore.as_ref().map(|restore| &restore.origin)
@@ -223,7 +228,7 @@ pub fn next_steps(cli: &RecoverArgs, source: &RecoverySource) -> String {
          Then join others anew:   clusterctl cluster token --role manager\n\
          {workers}\n\
          {dir}/admin.json is a key to everything: take it away once it is imported.{lock}",
-        source.hash,
+        source.state_hash,
         source.index,
         address = source.manager.address,
         name = source.manager.name,
@@ -232,5 +237,5 @@ pub fn next_steps(cli: &RecoverArgs, source: &RecoverySource) -> String {
 
 /// Formats an age to the second, because operators judge their loss of data by it.
 fn format_age(ms: u64) -> String {
-    duration::exact(ms - ms % 1000)
+    duration::format_exact(ms - ms % 1000)
 }

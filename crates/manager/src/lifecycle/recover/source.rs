@@ -27,13 +27,13 @@ const MIN_LOG_JUMP: u64 = 1_000_000;
 /// The state to recover, its origin, and the new manager that continues with it.
 pub struct RecoverySource {
     pub state: State,
-    pub hash: String,
+    pub state_hash: String,
     pub cluster_id: ClusterId,
     /// Log position of the last entry in the state.
     pub index: u64,
     pub term: u64,
     pub kind: SourceKind,
-    pub dropped: Vec<SavedManager>,
+    pub dropped_managers: Vec<SavedManager>,
     pub node_id: NodeId,
     pub manager: ManagerMember,
     pub log_start: InitialPosition,
@@ -45,10 +45,10 @@ pub struct RecoverySource {
 
 pub enum SourceKind {
     /// A surviving manager's data directory: that manager, its last known commit index, and the index of its snapshot.
-    Data {
+    DataDir {
         survivor: SavedManager,
-        committed: u64,
-        snapshot: u64,
+        commit_index: u64,
+        snapshot_index: u64,
     },
     Snapshot {
         created_at_ms: u64,
@@ -63,7 +63,7 @@ impl RecoverySource {
         let mut state = self.state.clone();
         state.recover_volumes(self.log_start.index);
         if let Some(target) = self.new_backup_target(cli)? {
-            state.relocate_backups(target);
+            state.set_backup_target(target);
         }
         state.fork_backups(unix_time_ms());
         self.store_credentials(&mut state)?;
@@ -114,7 +114,7 @@ impl RecoverySource {
 }
 
 /// Loads the state from the data directory of a surviving manager.
-pub fn from_data(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
+pub fn from_data_dir(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
     let dir = &cli.data_dir;
     let keys = unlock::open_offline(dir, cli.unlock_key_file.as_deref())?;
     let identity = keys
@@ -124,14 +124,14 @@ pub fn from_data(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
         bail!("{} belongs to a {}, not to a manager", dir.display(), identity.role);
     }
     let raft = raft_dir(dir);
-    if !RaftNode::has_state(&OsDisk, &raft)? {
+    if !RaftNode::dir_has_log(&OsDisk, &raft)? {
         bail!("{} holds no log: recover from another manager, or from a snapshot", dir.display());
     }
     let cluster_id: ClusterId =
         identity.cluster_id.parse().context("the certificate names no cluster id")?;
     let own_id: NodeId = identity.node_id.parse().context("the certificate names no node id")?;
     // Use only keys that are already stored: data that is written with newly generated keys could not be read again.
-    let ring = keys.is_persisted().then(|| keys.ring());
+    let ring = keys.is_persisted().then(|| keys.keyring());
     let contents = offline::read(&raft, cluster_id, own_id, ring)
         .with_context(|| format!("cannot read {}", raft.display()))?;
     let state = contents.state;
@@ -148,7 +148,7 @@ pub fn from_data(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
             .or_else(|| listed.map(|listed| listed.address.clone()))
             .unwrap_or_default(),
     };
-    let mut dropped = members(&state, Some(own_id));
+    let mut dropped = saved_managers(&state, Some(own_id));
     for member in contents.members.iter().filter(|member| member.id != own_id) {
         if !dropped.iter().any(|manager| manager.id == member.id.to_string()) {
             let (id, address) = (member.id.to_string(), member.address.clone());
@@ -160,12 +160,12 @@ pub fn from_data(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
         Some(address) => address.to_string(),
         None => survivor.address.clone(),
     };
-    let kind = SourceKind::Data {
+    let kind = SourceKind::DataDir {
         survivor,
-        committed: contents.commit_index,
-        snapshot: contents.snapshot_index,
+        commit_index: contents.commit_index,
+        snapshot_index: contents.snapshot_index,
     };
-    let position = (contents.newest_term, contents.term, contents.index);
+    let position = (contents.newest_term, contents.last_term, contents.last_index);
     let mut source = build_source(state, cluster_id, position, kind, dropped, name, address)?;
     source.unlock_key = keys.unlock_key();
     Ok(source)
@@ -174,7 +174,7 @@ pub fn from_data(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
 /// Loads a snapshot from a file or from the backup target, for a data directory that is still empty.
 pub fn from_snapshot(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
     let dir = &cli.data_dir;
-    if Identity::path(dir).exists() || RaftNode::has_state(&OsDisk, &raft_dir(dir))? {
+    if Identity::path(dir).exists() || RaftNode::dir_has_log(&OsDisk, &raft_dir(dir))? {
         bail!(
             "{} (--data-dir) belongs to a manager already: give a new folder, or recover from this \
              one with --from-data",
@@ -195,7 +195,7 @@ pub fn from_snapshot(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
     let (read, from) = match (&cli.from_backup, &cli.from_snapshot) {
         (Some(target), _) => {
             let bytes;
-            (bytes, backup_inputs) = super::backup::fetch(cli, target)?;
+            (bytes, backup_inputs) = super::backup::fetch_state_backup(cli, target)?;
             (cluster_archive::read(&bytes[..]), target.clone())
         }
         (None, Some(file)) => {
@@ -208,7 +208,7 @@ pub fn from_snapshot(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
     let (header, state) = read.with_context(|| format!("cannot use {from} ({option})"))?;
     let cluster = state.cluster().context("the snapshot holds no cluster")?;
     let cluster_id = cluster.id;
-    let dropped = members(&state, None);
+    let dropped = saved_managers(&state, None);
     let kind =
         SourceKind::Snapshot { created_at_ms: header.created_at_ms, version: header.program };
     let position = (header.term, header.term, header.index);
@@ -224,7 +224,7 @@ fn new_log_start(index: u64, term: u64, date_ms: u64) -> InitialPosition {
     InitialPosition { index: index.saturating_add(jump), term: term.saturating_add(jump) }
 }
 
-fn members(state: &State, except: Option<NodeId>) -> Vec<SavedManager> {
+fn saved_managers(state: &State, except: Option<NodeId>) -> Vec<SavedManager> {
     let managers = state.cluster().into_iter().flat_map(|cluster| &cluster.managers);
     let others = managers.filter(|(id, _)| Some(**id) != except);
     let member = |(id, manager): (&NodeId, &ManagerMember)| SavedManager {
@@ -255,12 +255,12 @@ fn build_source(
     let unlock_key = None;
     Ok(RecoverySource {
         state,
-        hash,
+        state_hash: hash,
         cluster_id,
         index,
         term,
         kind,
-        dropped,
+        dropped_managers: dropped,
         node_id,
         manager,
         log_start,

@@ -64,7 +64,7 @@ pub fn stage(data_dir: &Path, source: &RecoverySource, state: &State) -> anyhow:
     if source.unlock_key.is_some() {
         keys.set_lock(source.unlock_key.clone(), 0, 0)?;
     }
-    let ring = Some(keys.ring());
+    let ring = Some(keys.keyring());
     let voter = (*node_id, manager.address.as_str());
     offline::create(&raft, *cluster_id, voter, state, *log_start, ring.clone())
         .with_context(|| format!("cannot write {}", raft.display()))?;
@@ -113,14 +113,14 @@ pub fn finish_swap(data_dir: &Path) -> anyhow::Result<bool> {
     let timestamp = unix_time_ms();
     // These files belong to the manager that used this directory before.
     for name in ["removed.json", "founding.json"] {
-        set_aside(data_dir, name, timestamp)?;
+        rename_old_file(data_dir, name, timestamp)?;
     }
     for name in ["raft", "keys.json", "identity.json", ADMIN_CONTEXT_FILE, PENDING_FILE] {
         let (from, to) = (staged.join(name), data_dir.join(name));
         if !from.exists() {
             continue;
         }
-        set_aside(data_dir, name, timestamp)?;
+        rename_old_file(data_dir, name, timestamp)?;
         fs::rename(&from, &to)
             .with_context(|| format!("cannot move {} into the data directory", from.display()))?;
     }
@@ -131,7 +131,7 @@ pub fn finish_swap(data_dir: &Path) -> anyhow::Result<bool> {
 }
 
 /// Renames a file or directory if it exists, so that nothing is lost.
-fn set_aside(data_dir: &Path, name: &str, timestamp: u64) -> anyhow::Result<()> {
+fn rename_old_file(data_dir: &Path, name: &str, timestamp: u64) -> anyhow::Result<()> {
     let path = data_dir.join(name);
     if !path.exists() {
         return Ok(());

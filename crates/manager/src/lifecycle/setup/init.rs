@@ -24,7 +24,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, Args)]
 pub struct InitArgs {
     #[command(flatten)]
-    pub machine: HostSetupArgs,
+    pub host: HostSetupArgs,
 
     /// Name of the new cluster
     #[arg(long, value_name = "NAME", default_value = "cluster")]
@@ -45,16 +45,16 @@ pub struct InitArgs {
 
 pub fn run(init: &InitArgs) -> anyhow::Result<()> {
     require_root(COMMAND)?;
-    let machine = &init.machine;
-    let owner = machine.data_dir_owner()?;
-    let admin_path = machine.data_dir.join(ADMIN_CONTEXT_FILE);
+    let host = &init.host;
+    let owner = host.data_dir_owner()?;
+    let admin_path = host.data_dir.join(ADMIN_CONTEXT_FILE);
     if let Some(owner) = &owner {
         let Ok(context) = ContextFile::load(&admin_path) else {
             bail!(
                 "this machine is a manager of cluster {} already, which it joined: a new cluster needs \
                  another machine, or an empty data folder (now {})",
                 owner.cluster_id,
-                machine.data_dir.display()
+                host.data_dir.display()
             );
         };
         let name_differs = init.cluster_name != "cluster" && init.cluster_name != context.name;
@@ -67,8 +67,8 @@ pub fn run(init: &InitArgs) -> anyhow::Result<()> {
             );
         }
     }
-    let advertise = machine.advertise_address(owner.is_some(), || Ok(address::detect_unique()?))?;
-    let persistent = machine.persistent_settings(advertise);
+    let advertise = host.advertise_address(owner.is_some(), || Ok(address::detect_unique()?))?;
+    let persistent = host.persistent_settings(advertise);
     let millis = |duration: Duration| format!("{}ms", duration.as_millis());
     let one_time = vec![
         env_setting("BOOTSTRAP", "true"),
@@ -76,12 +76,8 @@ pub fn run(init: &InitArgs) -> anyhow::Result<()> {
         env_setting("HEARTBEAT_PERIOD", millis(init.heartbeat_period)),
         env_setting("LEASE", millis(init.lease)),
     ];
-    machine.run_preflight(
-        &persistent,
-        &one_time,
-        machine.preflight_options(&persistent, advertise),
-    )?;
-    let outcome = machine.install_and_start(COMMAND, persistent, one_time)?;
+    host.run_preflight(&persistent, &one_time, host.preflight_options(&persistent, advertise))?;
+    let outcome = host.install_and_start(COMMAND, persistent, one_time)?;
     let context = ContextFile::load(&admin_path).with_context(|| {
         format!("the manager runs, but {} cannot be read", admin_path.display())
     })?;
@@ -108,7 +104,7 @@ async fn fetch_join_tokens(context: &ContextFile) -> anyhow::Result<[String; 2]>
     let tls = TlsIdentity::new(context.identity()?)?;
     let options = ChannelOptions { request_timeout: Some(REQUEST_TIMEOUT), ..Default::default() };
     let address = context.managers.first().context("the context names no manager")?;
-    let channel = connect(address, &TlsClient::manager(&tls), &options).await?;
+    let channel = connect(address, &TlsClient::for_any_manager(&tls), &options).await?;
     let mut client = ControlClient::new(channel);
     let mut fetch_token = async |role: &str| {
         let request = GetTokenRequest { role: role.to_owned(), rotate: false };

@@ -36,12 +36,12 @@ pub struct JoinArgs {
     pub spare: bool,
 
     #[command(flatten)]
-    pub machine: HostSetupArgs,
+    pub host: HostSetupArgs,
 }
 
 pub fn run(join: &JoinArgs) -> anyhow::Result<()> {
     require_root(COMMAND)?;
-    let machine = &join.machine;
+    let host = &join.host;
     let file = join.token_file.as_deref();
     let source = TokenSource { argument: join.token.as_deref(), file, role: "manager" };
     let token_text = source.read()?;
@@ -53,18 +53,18 @@ pub fn run(join: &JoinArgs) -> anyhow::Result<()> {
             token.role
         );
     }
-    let owner = machine.data_dir_owner()?;
+    let owner = host.data_dir_owner()?;
     let is_member = owner.is_some();
     if let Some(owner) = owner.filter(|owner| !owner.has_trusted_ca(&token.ca_digest)) {
         bail!(
             "this machine is a manager of cluster {} already, and the token is of another cluster; to \
              move it, remove it there (`clusterctl manager rm`) and use an empty data folder (now {})",
             owner.cluster_id,
-            machine.data_dir.display()
+            host.data_dir.display()
         );
     }
-    let advertise = machine.advertise_address(is_member, || {
-        address::route_source(&join.managers).with_context(|| {
+    let advertise = host.advertise_address(is_member, || {
+        address::source_ip_towards(&join.managers).with_context(|| {
             format!(
                 "none of {} resolves and has a route, so this machine's address is not known; check the \
                  addresses of the managers, or give --advertise IP",
@@ -72,7 +72,7 @@ pub fn run(join: &JoinArgs) -> anyhow::Result<()> {
             )
         })
     })?;
-    let persistent = machine.persistent_settings(advertise);
+    let persistent = host.persistent_settings(advertise);
     let mut one_time = vec![
         env_setting("JOIN", join.managers.join(",")),
         ("CLUSTER_JOIN_TOKEN".to_owned(), token_text),
@@ -80,11 +80,11 @@ pub fn run(join: &JoinArgs) -> anyhow::Result<()> {
     if join.spare {
         one_time.push(env_setting("SPARE", "true"));
     }
-    let mut options = machine.preflight_options(&persistent, advertise);
+    let mut options = host.preflight_options(&persistent, advertise);
     options.managers.clone_from(&join.managers);
-    options.ca = Some(token.ca_digest);
-    machine.run_preflight(&persistent, &one_time, options)?;
-    let outcome = machine.install_and_start(COMMAND, persistent, one_time)?;
+    options.ca_digest = Some(token.ca_digest);
+    host.run_preflight(&persistent, &one_time, options)?;
+    let outcome = host.install_and_start(COMMAND, persistent, one_time)?;
     if outcome == EnrollOutcome::AlreadyMember {
         print_stderr("this machine is a manager already; nothing was changed");
     }

@@ -34,7 +34,7 @@ const STEP_MS: u64 = 10_000;
 
 pub struct AlertFixture {
     pub state: State,
-    pub observed: WarningInputs,
+    pub inputs: WarningInputs,
     pub evaluator: AlertEvaluator,
     /// Fault injection: alters the report of a task that would otherwise be running and ready, or complete.
     pub fault: Option<fn(&Task, &mut StatusReport)>,
@@ -56,7 +56,7 @@ impl AlertFixture {
         };
         let managers = pb::ListManagersResponse { managers: vec![manager], ..Default::default() };
         let now = (20_000 * DAY_MS + 1).into();
-        let mut observed = WarningInputs::new(&state, managers, WorkerMeasurements::default(), now);
+        let mut inputs = WarningInputs::new(&state, managers, WorkerMeasurements::default(), now);
         let parts = vec![pb::VolumePart {
             name: "1".into(),
             tasks: 1,
@@ -64,16 +64,16 @@ impl AlertFixture {
             size_bytes: 100,
             ..Default::default()
         }];
-        observed.volumes.push(pb::Volume {
+        inputs.volumes.push(pb::Volume {
             name: "db".into(),
             parts,
             services: vec!["web".into()],
             ..Default::default()
         });
-        observed.settings.settings.get_or_insert_default().backup_to = "/backups".into();
+        inputs.settings.settings.get_or_insert_default().backup_to = "/backups".into();
         let mut fixture = Self {
             state,
-            observed,
+            inputs,
             evaluator: AlertEvaluator::default(),
             fault: None,
             unreachable_nodes: BTreeSet::new(),
@@ -91,12 +91,12 @@ impl AlertFixture {
         }
         fixture.create_target("ops", filters);
         fixture.create_routed_service(WEB, testing::service("web", 2), vec![Route::new(HOST)]);
-        assert_eq!(fixture.run(30), []);
+        assert_eq!(fixture.run_for_seconds(30), []);
         fixture
     }
 
     pub fn now_ms(&self) -> u64 {
-        self.observed.now.ms
+        self.inputs.now.ms
     }
 
     pub fn apply(&mut self, command: Command) {
@@ -204,19 +204,19 @@ impl AlertFixture {
     }
 
     pub fn manager(&mut self) -> &mut pb::ManagerStatus {
-        &mut self.observed.managers.managers[0]
+        &mut self.inputs.managers.managers[0]
     }
 
     pub fn usage(&mut self) -> &mut Usage {
-        self.observed.measurements.usage.entry(NodeId(5)).or_default()
+        self.inputs.measurements.usage.entry(NodeId(5)).or_default()
     }
 
     pub fn part(&mut self) -> &mut pb::VolumePart {
-        &mut self.observed.volumes[0].parts[0]
+        &mut self.inputs.volumes[0].parts[0]
     }
 
     pub fn backups(&mut self) -> &mut pb::PartBackups {
-        let spec = self.observed.volumes[0].spec.get_or_insert_default();
+        let spec = self.inputs.volumes[0].spec.get_or_insert_default();
         spec.protection.get_or_insert_default().backup_every_ms = DAY_MS;
         self.part().backups.get_or_insert_default()
     }
@@ -236,20 +236,20 @@ impl AlertFixture {
             self.apply(Command::ChangeMonitoring { change, at_ms: self.now_ms() });
             let id = self.state.monitoring().log_targets["loki"].id;
             let targets = vec![LogProgress { id, lost_lines: 7, ..Default::default() }];
-            self.observed.measurements.log_reports.insert("w1".into(), LogReport { targets });
-            assert_eq!(self.run(90), [], "earlier losses raise no alert");
+            self.inputs.measurements.log_reports.insert("w1".into(), LogReport { targets });
+            assert_eq!(self.run_for_seconds(90), [], "earlier losses raise no alert");
         }
-        &mut self.observed.measurements.log_reports.get_mut("w1").unwrap().targets[0]
+        &mut self.inputs.measurements.log_reports.get_mut("w1").unwrap().targets[0]
     }
 
     /// Advances the simulation by `seconds`, and returns the notifications that `ops` receives.
-    pub fn run(&mut self, seconds: u64) -> Vec<AlertMessage> {
+    pub fn run_for_seconds(&mut self, seconds: u64) -> Vec<AlertMessage> {
         (0..seconds * 1000 / STEP_MS).flat_map(|_| self.step()).collect()
     }
 
     fn step(&mut self) -> Vec<AlertMessage> {
         let at_ms = self.now_ms() + STEP_MS;
-        self.observed.now = at_ms.into();
+        self.inputs.now = at_ms.into();
         let last_heartbeat =
             |id| Some(at_ms - if self.unreachable_nodes.contains(&id) { STEP_MS } else { 0 });
         let changes = liveness::plan(&self.state, &last_heartbeat, 3000, at_ms).changes;
@@ -260,13 +260,13 @@ impl AlertFixture {
             .collect();
         self.apply(Command::RecordStatus { reports });
         let changes =
-            cluster_planner::plan(&self.state, PlanScope::All, self.observed.now, &mut self.ids)
+            cluster_planner::plan(&self.state, PlanScope::All, self.inputs.now, &mut self.ids)
                 .changes;
         self.apply(Command::Plan { at_ms, changes });
 
-        let WorkerMeasurements { log_losses, log_reports, .. } = &mut self.observed.measurements;
+        let WorkerMeasurements { log_losses, log_reports, .. } = &mut self.inputs.measurements;
         log_losses.update(&self.state, log_reports, at_ms);
-        let warnings = evaluate(&self.state, &self.observed);
+        let warnings = evaluate(&self.state, &self.inputs);
         let record = self.evaluator.plan(
             &self.state,
             &warnings,
@@ -299,7 +299,7 @@ impl AlertFixture {
             _ => ObservedState::Shutdown,
         };
         let mut report = StatusReport::new(task.id, state, self.now_ms());
-        report.readiness = task.status.readiness + 1;
+        report.readiness = task.status.readiness_seq + 1;
         if let Some(fault) = self.fault.filter(|_| task.desired == DesiredState::Running) {
             fault(task, &mut report);
         }

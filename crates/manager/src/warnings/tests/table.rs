@@ -36,7 +36,7 @@ fn every_kind_notifies_once_on_firing_and_on_resolution() {
                 next_messages(&mut fixture)
             });
             let is_expected = |message: &AlertMessage, phase| {
-                let kinds = (message.trouble.unwrap().1, W::split(&message.objects[0]).1);
+                let kinds = (message.trouble.unwrap().1, W::split_qualified(&message.objects[0]).1);
                 message.phase == phase && kinds == (kind, warning)
             };
             match (&began[..], &ended[..]) {
@@ -54,8 +54,8 @@ fn every_kind_notifies_once_on_firing_and_on_resolution() {
 
 /// Waits for the first notification, and then for any that follow it.
 fn next_messages(fixture: &mut AlertFixture) -> Vec<AlertMessage> {
-    let first = (0..65).map(|_| fixture.run(60)).find(|messages| !messages.is_empty());
-    [first.unwrap_or_default(), fixture.run(120)].concat()
+    let first = (0..65).map(|_| fixture.run_for_seconds(60)).find(|messages| !messages.is_empty());
+    [first.unwrap_or_default(), fixture.run_for_seconds(120)].concat()
 }
 
 fn rows(kind: AlertKind) -> Vec<(Option<W>, ProblemToggle)> {
@@ -78,14 +78,14 @@ fn rows(kind: AlertKind) -> Vec<(Option<W>, ProblemToggle)> {
             |f, on| set_job_fault(f, on, OverlapPolicy::Allow, hang),
         ],
         AlertKind::ServiceFails => &[
-            |f, on| fault(f, on, |task, report| fail_if(task.slot == 1, report)),
-            |f, on| fault(f, on, |task, report| report.ready = task.slot != 1),
+            |f, on| set_fault(f, on, |task, report| fail_if(task.slot == 1, report)),
+            |f, on| set_fault(f, on, |task, report| report.ready = task.slot != 1),
             |f, on| {
                 f.update_web(|spec| spec.mode = ServiceMode::Replicated { replicas: 3 });
-                fault(f, on, |task, report| report.ready = task.slot != 3);
+                set_fault(f, on, |task, report| report.ready = task.slot != 3);
             },
             |f, on| {
-                fault(f, on, |_, report| report.message = Some("unhealthy: exit code 1".into()))
+                set_fault(f, on, |_, report| report.message = Some("unhealthy: exit code 1".into()))
             },
             // The status message remains after the OOM kills have stopped.
             |f, _| {
@@ -97,7 +97,7 @@ fn rows(kind: AlertKind) -> Vec<(Option<W>, ProblemToggle)> {
             (1..=5).for_each(|node| set_paused(f, NodeId(node), on));
             f.update_web(|spec| spec.mode = ServiceMode::Replicated { replicas: 3 });
         }],
-        AlertKind::ServiceDown => &[|f, on| fault(f, on, |_, report| report.ready = false)],
+        AlertKind::ServiceDown => &[|f, on| set_fault(f, on, |_, report| report.ready = false)],
         AlertKind::TargetFails => &[|f, on| {
             let target = "other".to_owned();
             if on {
@@ -119,16 +119,16 @@ fn rows(kind: AlertKind) -> Vec<(Option<W>, ProblemToggle)> {
 pub fn warning_toggle(kind: W) -> ProblemToggle {
     match kind {
         W::ManagerSilent => |f, on| (f.manager().heard, f.manager().silent_ms) = (!on, 5000),
-        W::ManagerLeaving => |f, on| f.manager().role = text(on, "leaving"),
+        W::ManagerLeaving => |f, on| f.manager().role = text_if(on, "leaving"),
         W::ManagerOverloaded => |f, on| f.manager().busy = on,
-        W::ManagerSnapshotFailed => |f, on| f.manager().snapshot_failure = text(on, "read-only"),
+        W::ManagerSnapshotFailed => |f, on| f.manager().snapshot_failure = text_if(on, "read-only"),
         W::ManagerDiskAlmostFull => {
             |f, on| f.manager().disk = disk_with_usage(if on { 90 } else { 84 })
         }
         W::ManagerCertificateNotRenewed => {
             |f, on| f.manager().overdue_certificate_not_after = on.then_some(1)
         }
-        W::ManagerPanicked => |f, on| f.manager().panic = text(on, "main.rs:1"),
+        W::ManagerPanicked => |f, on| f.manager().panic = text_if(on, "main.rs:1"),
         W::ManagerNotReplaced => |f, on| set_leader_warning(f, on, W::ManagerNotReplaced),
         W::NodeUnhealthy => |f, on| {
             f.report_node(5, |description| {
@@ -142,7 +142,7 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
         }
         W::NodePanicked => |f, on| {
             f.report_node(5, |description| {
-                description.notices.push(text(on, &NoticeKind::Panic.notice("")))
+                description.notices.push(text_if(on, &NoticeKind::Panic.notice("")))
             })
         },
         W::IngressFailed => |f, on| {
@@ -157,17 +157,19 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
         W::RoutePortClosed => |f, on| {
             const STATUS_MESSAGE: &str =
                 "port 80 is published, but nothing listens on it in the container";
-            fault(f, on, |_, report| report.message = Some(STATUS_MESSAGE.into()));
+            set_fault(f, on, |_, report| report.message = Some(STATUS_MESSAGE.into()));
         },
         W::RouteRedirectLoop => |f, on| {
             let redirect = |from, to: &str| Route { redirect: Some(to.into()), ..Route::new(from) };
-            routes(
+            toggle_routed_service(
                 f,
                 on,
                 vec![redirect("a.internal", "b.internal"), redirect("b.internal", "a.internal")],
             );
         },
-        W::CertificateUnavailable => |f, on| routes(f, on, vec![Route::new("shop.example.com")]),
+        W::CertificateUnavailable => {
+            |f, on| toggle_routed_service(f, on, vec![Route::new("shop.example.com")])
+        }
         W::CertificateExpiring => {
             |f, on| f.upload_certificate(HOST, if on { DAY_MS } else { 90 * DAY_MS })
         }
@@ -176,33 +178,33 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
         }
         W::CertificateNotRevoked => postpone_revocation,
         W::AcmeStaging => |f, on| {
-            let acme_directory = Some(text(on, "staging"));
+            let acme_directory = Some(text_if(on, "staging"));
             f.change_ingress(IngressSettingsChange { acme_directory, ..Default::default() });
         },
         W::RouteCaRotating => rotate_ca,
         W::BackupTargetMissing => |f, on| {
             f.backups();
-            f.observed.settings.settings.get_or_insert_default().backup_to = text(!on, "/backups");
+            f.inputs.settings.settings.get_or_insert_default().backup_to = text_if(!on, "/backups");
         },
         W::BackupPasswords => |f, on| set_leader_warning(f, on, W::BackupPasswords),
         W::BackupStateKey => |f, on| set_leader_warning(f, on, W::BackupStateKey),
         W::BackupSecondWriter => |f, on| set_leader_warning(f, on, W::BackupSecondWriter),
         W::BackupTargetLocal => |f, on| set_leader_warning(f, on, W::BackupTargetLocal),
         W::BackupTargetNotShared => |f, on| set_leader_warning(f, on, W::BackupTargetNotShared),
-        W::StateBackupFailed => |f, on| f.observed.settings.state_backup_error = text(on, "full"),
+        W::StateBackupFailed => |f, on| f.inputs.settings.state_backup_error = text_if(on, "full"),
         W::StateBackupOverdue => {
-            |f, on| f.observed.settings.state_backup_at_ms = if on { 1 } else { f.now_ms() }
+            |f, on| f.inputs.settings.state_backup_at_ms = if on { 1 } else { f.now_ms() }
         }
         W::VolumeLost => |f, on| f.part().lost = on,
         W::VolumeAlmostFull => |f, on| f.part().used_bytes = Some(if on { 90 } else { 84 }),
-        W::VolumeNotResized => |f, on| f.part().lacks_room = text(on, "no space"),
+        W::VolumeNotResized => |f, on| f.part().lacks_room = text_if(on, "no space"),
         W::VolumeNotConverted => {
-            |f, on| (f.part().converting, f.part().trouble) = (on, text(on, "no space"))
+            |f, on| (f.part().converting, f.part().trouble) = (on, text_if(on, "no space"))
         }
-        W::VolumeMoveFailed => |f, on| f.part().trouble = text(on, "no space"),
-        W::SecondCopyMissing => |f, on| f.part().lacks_second = text(on, "no other node"),
+        W::VolumeMoveFailed => |f, on| f.part().trouble = text_if(on, "no space"),
+        W::SecondCopyMissing => |f, on| f.part().lacks_second = text_if(on, "no other node"),
         W::SecondCopyStalled => {
-            |f, on| f.part().second.get_or_insert_default().state = text(on, "late")
+            |f, on| f.part().second.get_or_insert_default().state = text_if(on, "late")
         }
         W::ReplacementCopyStalled => {
             |f, on| f.part().replacement.get_or_insert_default().node_down = on
@@ -222,9 +224,10 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
             |f, on| (f.part().restoring, f.part().restored) = (on, failed_outcome(on))
         }
         W::RollbackFailed => |f, on| {
-            (f.part().rollback_remedy, f.part().restored) = (text(on, "retry"), failed_outcome(on))
+            (f.part().rollback_remedy, f.part().restored) =
+                (text_if(on, "retry"), failed_outcome(on))
         },
-        W::LogTargetFails => |f, on| f.log_progress().error = text(on, "connection refused"),
+        W::LogTargetFails => |f, on| f.log_progress().error = text_if(on, "connection refused"),
         W::LogLinesLost => |f, on| f.log_progress().lost_lines += u64::from(on),
         W::LogForwardingOutdated => |f, on| {
             // Remove the route, for which an old worker would raise a second warning.
@@ -238,7 +241,7 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
 }
 
 /// Returns `text` if `on` is set, and an empty string otherwise.
-fn text(on: bool, text: &str) -> String {
+fn text_if(on: bool, text: &str) -> String {
     if on { text.to_owned() } else { String::new() }
 }
 
@@ -249,7 +252,7 @@ fn fail_if(condition: bool, report: &mut StatusReport) {
 }
 
 /// Injects `fault` into task reports if `on` is set, and clears it otherwise.
-fn fault(f: &mut AlertFixture, on: bool, fault: fn(&Task, &mut StatusReport)) {
+fn set_fault(f: &mut AlertFixture, on: bool, fault: fn(&Task, &mut StatusReport)) {
     f.fault = on.then_some(fault);
 }
 
@@ -281,11 +284,11 @@ fn set_old_version(f: &mut AlertFixture, on: bool) {
 fn set_leader_warning(f: &mut AlertFixture, on: bool, kind: W) {
     let warning =
         cluster_wire::warnings::to_pb(ClusterWarning::new(kind, "", "a loop of the leader warns"));
-    f.observed.managers.leader_warnings = Vec::from_iter(on.then_some(warning));
+    f.inputs.managers.leader_warnings = Vec::from_iter(on.then_some(warning));
 }
 
 /// Creates a second service with `routes` if `on` is set, and removes it otherwise.
-fn routes(f: &mut AlertFixture, on: bool, routes: Vec<Route>) {
+fn toggle_routed_service(f: &mut AlertFixture, on: bool, routes: Vec<Route>) {
     if on {
         f.create_routed_service(ServiceId(2), testing::service("other", 0), routes)
     } else {
@@ -301,7 +304,7 @@ fn postpone_revocation(f: &mut AlertFixture, on: bool) {
             acme_directory: Some(directory.clone()),
             ..Default::default()
         });
-        routes(f, true, vec![Route::new(&host)]);
+        toggle_routed_service(f, true, vec![Route::new(&host)]);
         issue_certificate(f, &host, directory);
         f.apply(Command::ChangeCertificates(CertificateChange::ReplaceKey { host }));
         outcome = RevocationOutcome::Postponed("timeout".into());

@@ -23,7 +23,7 @@ use super::{ManagerProcess, channel, eventually, hang_timeout};
 pub struct FakeWorker {
     pub id: String,
     pub identity: TlsIdentity,
-    pub boot: u64,
+    pub boot_number: u64,
     /// Digest of the assignments that the worker already has.
     pub assignments_digest: Vec<u8>,
     /// Whether the worker announces support for image requests.
@@ -39,7 +39,7 @@ impl FakeWorker {
         Self {
             id,
             identity,
-            boot: 1,
+            boot_number: 1,
             assignments_digest: Vec::new(),
             supports_images: false,
             feature_version: ClusterVersion::CURRENT,
@@ -54,7 +54,7 @@ impl FakeWorker {
             mesh_port: 7101,
             os: "linux".into(),
             arch: "x86_64".into(),
-            boot: self.boot,
+            boot: self.boot_number,
             capacity: Some(types::Resources { cpu_nanos: 4_000_000_000, memory_bytes: 1 << 32 }),
             healthy: true,
             ..Default::default()
@@ -142,7 +142,7 @@ pub struct WorkerView {
     /// Whether the manager confirmed the worker's digest instead of sending the full set of assignments.
     pub digest_matched: bool,
     /// Term and version of the last assignments message.
-    pub stamp: (u64, u64),
+    pub term_and_version: (u64, u64),
     pub sequence: u64,
     pub assignments: BTreeMap<String, pb::Assignment>,
     /// Version of the last endpoints message.
@@ -150,25 +150,25 @@ pub struct WorkerView {
     /// Task IDs of the backends, keyed by service ID.
     pub backends: BTreeMap<String, BTreeSet<String>>,
     /// Services with routes, keyed by service ID.
-    pub routed: BTreeMap<String, pb::RoutedService>,
+    pub routed_services: BTreeMap<String, pb::RoutedService>,
     /// Route certificates, keyed by host.
     pub certificates: BTreeMap<String, pb::HostCertificate>,
-    pub rules: pb::IngressRules,
+    pub ingress_rules: pb::IngressRules,
     pub withdrawn_version: u64,
     /// Sequence number of the last status report that the manager has recorded.
-    pub acked_report: u64,
+    pub acked_report_sequence: u64,
     pub keeper: pb::Keeper,
     pub log_requests: Vec<pb::LogRequest>,
     pub image_requests: Vec<pb::ImageRequest>,
     pub exec_offers: Vec<pb::ExecOffer>,
-    pub watches: Vec<pb::WatchUsage>,
+    pub usage_watches: Vec<pb::WatchUsage>,
     /// Registries for which the worker has credentials.
-    pub logins: Vec<String>,
+    pub login_registries: Vec<String>,
     /// Contents of secrets and configs, in order of arrival.
     pub files: Vec<Vec<u8>>,
     /// The most recent volume instructions.
     pub volume_work: pb::VolumeWork,
-    pub log_orders: Vec<pb::LogOrder>,
+    pub log_targets: Vec<pb::LogOrder>,
     pub trust: Option<pb::Trust>,
 }
 
@@ -185,19 +185,19 @@ impl WorkerView {
             FromManager::Endpoints(message) => {
                 if message.full {
                     self.backends.clear();
-                    self.routed.clear();
+                    self.routed_services.clear();
                     self.certificates.clear();
                 }
                 let ingress = message.ingress.unwrap_or_default();
-                self.routed.extend(
+                self.routed_services.extend(
                     ingress.services.into_iter().map(|route| (route.service_id.clone(), route)),
                 );
-                self.routed.retain(|id, _| !ingress.services_gone.contains(id));
+                self.routed_services.retain(|id, _| !ingress.services_gone.contains(id));
                 self.certificates
                     .extend(ingress.certificates.into_iter().map(|cert| (cert.host.clone(), cert)));
                 self.certificates.retain(|host, _| !ingress.certificates_gone.contains(host));
                 if let Some(rules) = ingress.rules {
-                    self.rules = rules;
+                    self.ingress_rules = rules;
                 }
                 for service in message.services {
                     let backends = self.backends.entry(service.service_id).or_default();
@@ -221,18 +221,19 @@ impl WorkerView {
             }
             FromManager::Heard(_) => {}
             FromManager::Trust(trust) => self.trust = Some(trust),
-            FromManager::Reported(reported) => self.acked_report = reported.sequence,
+            FromManager::Reported(reported) => self.acked_report_sequence = reported.sequence,
             FromManager::Keeper(keeper) => self.keeper = keeper,
             FromManager::LogRequest(request) => self.log_requests.push(request),
             FromManager::ImageRequest(request) => self.image_requests.push(request),
             FromManager::ExecOffer(offer) => self.exec_offers.push(offer),
-            FromManager::WatchUsage(watch) => self.watches.push(watch),
+            FromManager::WatchUsage(watch) => self.usage_watches.push(watch),
             FromManager::Logins(logins) => {
-                self.logins = logins.logins.into_iter().map(|login| login.registry).collect();
+                self.login_registries =
+                    logins.logins.into_iter().map(|login| login.registry).collect();
             }
             FromManager::TaskFile(file) => self.files.push(file.content),
             FromManager::VolumeWork(work) => self.volume_work = work,
-            FromManager::LogOrders(orders) => self.log_orders = orders.targets,
+            FromManager::LogOrders(orders) => self.log_targets = orders.targets,
             FromManager::KeptImages(_) | FromManager::Scraping(_) => {}
         }
     }
@@ -240,8 +241,12 @@ impl WorkerView {
     fn apply_assignments(&mut self, message: pb::Assignments) {
         assert_eq!(message.sequence, self.sequence + 1, "gap in the sequence numbers");
         let stamp = (message.term, message.version);
-        assert!(stamp >= self.stamp, "{stamp:?} is older than {:?}", self.stamp);
-        (self.sequence, self.stamp) = (message.sequence, stamp);
+        assert!(
+            stamp >= self.term_and_version,
+            "{stamp:?} is older than {:?}",
+            self.term_and_version
+        );
+        (self.sequence, self.term_and_version) = (message.sequence, stamp);
         for mut task in message.tasks {
             let previous = self.assignments.get(&task.task_id);
             let same_spec = |other: &pb::Assignment| {
@@ -298,7 +303,7 @@ impl WorkerSession {
         DispatcherClient::new(self.channel.clone()).call_hook(request).await.unwrap().into_inner()
     }
 
-    pub async fn acknowledge(&self, endpoints_version: u64) {
+    pub async fn acknowledge_endpoints(&self, endpoints_version: u64) {
         self.send_item(ToManager::Acknowledge(pb::Acknowledge { endpoints_version })).await;
     }
 
@@ -359,7 +364,8 @@ impl WorkerSession {
     /// Reports a task's state and waits until the manager has recorded it.
     pub async fn set_task_state(&mut self, task: &str, state: &str) {
         let sequence = self.report_states(&[(task, state)]).await;
-        self.wait_for("the report to be recorded", |view| view.acked_report >= sequence).await;
+        self.wait_for("the report to be recorded", |view| view.acked_report_sequence >= sequence)
+            .await;
     }
 
     /// Waits for at least `count` assignments, reports all of them as running, and returns their task IDs.

@@ -33,7 +33,7 @@ pub struct MockAcmeState {
     /// If set, the next response about an order reports it as pending.
     pub next_order_is_pending: bool,
     /// Scripted responses. Each is returned once, to the next request whose path starts with its prefix.
-    pub scripted: Vec<(&'static str, MockResponse)>,
+    pub scripted_responses: Vec<(&'static str, MockResponse)>,
     /// Payloads of all new-order requests, including rejected ones.
     pub new_orders: Vec<Value>,
     pub contacts: Vec<Value>,
@@ -109,8 +109,10 @@ impl MockAcmeState {
         if path == "/new-order" {
             self.new_orders.push(payload.clone());
         }
-        if let Some(index) = self.scripted.iter().position(|(prefix, _)| path.starts_with(prefix)) {
-            return self.scripted.remove(index).1;
+        if let Some(index) =
+            self.scripted_responses.iter().position(|(prefix, _)| path.starts_with(prefix))
+        {
+            return self.scripted_responses.remove(index).1;
         }
         let (kind, rest) = path[1..].split_once('/').unwrap_or((&path[1..], ""));
         let number = || rest.parse().unwrap();

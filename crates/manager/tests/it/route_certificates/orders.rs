@@ -45,7 +45,7 @@ async fn host_with_wrong_dns_is_ordered_only_on_retry() {
     env.wait_for_problem("own.example.com", "resolves the name to 127.0.1.1").await;
     assert!(!env.route_status(APP).await.awaits_certificate);
     assert_eq!((pebble.order_count(), pebble.account_count()), (0, 0));
-    env.retry(APP, false).await.unwrap();
+    env.retry_certificate(APP, false).await.unwrap();
     env.wait_for_certificate(APP).await;
     assert_eq!(pebble.order_count(), 1);
 }
@@ -53,7 +53,7 @@ async fn host_with_wrong_dns_is_ordered_only_on_retry() {
 #[tokio::test]
 async fn failed_challenge_is_explained_and_backs_off() {
     let Some((env, pebble)) = start(1, PebbleOptions::default()).await else { return };
-    env.ingress.send_modify(|ingress| ingress.is_broken = true);
+    env.ingress.send_modify(|ingress| ingress.responds_not_found = true);
     env.create_routes_with_dns("web", &[APP]).await;
     let problem = env.wait_for_problem(APP, "the CA's check failed").await;
     assert!(
@@ -62,8 +62,8 @@ async fn failed_challenge_is_explained_and_backs_off() {
     );
     env.wait_for_ingress("no challenge", |ingress| ingress.challenges.is_empty()).await;
     assert_eq!(pebble.order_count(), 1);
-    env.ingress.send_modify(|ingress| ingress.is_broken = false);
-    env.retry(APP, false).await.unwrap();
+    env.ingress.send_modify(|ingress| ingress.responds_not_found = false);
+    env.retry_certificate(APP, false).await.unwrap();
     env.wait_for_certificate(APP).await;
 }
 
@@ -72,7 +72,7 @@ async fn new_leader_finishes_pending_order() {
     let Some((mut env, pebble)) = start(3, PebbleOptions::default()).await else { return };
     env.ingress.send_modify(|ingress| ingress.is_paused = true);
     env.create_routes_with_dns("web", &[APP]).await;
-    env.wait_for_ingress("the CA's request", |ingress| ingress.requests > 0).await;
+    env.wait_for_ingress("the CA's request", |ingress| ingress.request_count > 0).await;
     let leader = eventually("the leader", async || env.cluster.leader(0).await).await;
     env.cluster.managers[leader].kill();
     env.ingress.send_modify(|ingress| ingress.is_paused = false);
@@ -86,7 +86,7 @@ async fn account_orders_with_its_rotated_key() {
     env.create_routes_with_dns("web", &[APP]).await;
     let first = env.wait_for_certificate(APP).await;
     assert_eq!(env.rotate_acme_key(false).await.error, "");
-    env.retry(APP, true).await.unwrap();
+    env.retry_certificate(APP, true).await.unwrap();
     env.wait_for_new_certificate(&first).await;
     assert_eq!((pebble.order_count(), pebble.account_count()), (2, 1));
 }
@@ -95,10 +95,10 @@ async fn account_orders_with_its_rotated_key() {
 async fn settings_change_resets_the_backoff() {
     let options = PebbleOptions { requires_eab: true, ..PebbleOptions::default() };
     let Some((env, pebble)) = start(1, options).await else { return };
-    env.use_acme_server(&pebble.directory, "").await;
+    env.use_acme_server(&pebble.directory_url, "").await;
     env.create_routes_with_dns("web", &[APP]).await;
     env.wait_for_problem(APP, "--acme-ca").await;
-    env.use_acme_server(&pebble.directory, &pebble.root).await;
+    env.use_acme_server(&pebble.directory_url, &pebble.root_pem).await;
     env.wait_for_problem(APP, "--acme-eab").await;
     let binding = pb::AcmeBinding { key_id: KEY_ID.into(), hmac_key: format!("{HMAC_KEY}\n") };
     env.update_settings(|settings| settings.acme_eab = Some(binding)).await;
@@ -120,14 +120,14 @@ async fn certificate_outlives_route_and_is_not_reissued_needlessly() {
     env.create_routes("again", &[APP]).await;
     assert_eq!((env.wait_for_certificate(APP).await, pebble.order_count()), (first.clone(), 1));
 
-    let requests = env.ingress.borrow().requests;
-    env.retry(APP, true).await.unwrap();
+    let requests = env.ingress.borrow().request_count;
+    env.retry_certificate(APP, true).await.unwrap();
     let second = env.wait_for_new_certificate(&first).await;
     assert_ne!(second.key, first.key);
-    assert_eq!(env.ingress.borrow().requests, requests, "the authorization is still valid");
+    assert_eq!(env.ingress.borrow().request_count, requests, "the authorization is still valid");
 
     pebble.restart().await;
-    env.retry(APP, true).await.unwrap();
+    env.retry_certificate(APP, true).await.unwrap();
     let third = env.wait_for_new_certificate(&second).await;
     assert_eq!(
         (pebble.order_count(), pebble.account_count()),
@@ -156,13 +156,13 @@ async fn removed_upload_serves_until_an_order_succeeds() {
     env.create_routes_with_dns("web", &[APP]).await;
     let uploaded = env.wait_for_certificate(APP).await;
 
-    env.ingress.send_modify(|ingress| ingress.is_broken = true);
+    env.ingress.send_modify(|ingress| ingress.responds_not_found = true);
     env.control().set_route_certificate(removal).await.unwrap();
     env.wait_for_problem(APP, "the CA's check failed").await;
     assert_eq!(env.ingress.borrow().certificates.get(APP), Some(&uploaded));
 
-    env.ingress.send_modify(|ingress| ingress.is_broken = false);
-    env.retry(APP, false).await.unwrap();
+    env.ingress.send_modify(|ingress| ingress.responds_not_found = false);
+    env.retry_certificate(APP, false).await.unwrap();
     env.wait_for_new_certificate(&uploaded).await;
     assert_eq!(env.route_status(APP).await.certificate.unwrap().source, "acme");
 }
@@ -170,7 +170,7 @@ async fn removed_upload_serves_until_an_order_succeeds() {
 #[tokio::test]
 async fn immediate_removal_withdraws_upload_without_successor() {
     let Some((env, _pebble)) = start(1, PebbleOptions::default()).await else { return };
-    env.ingress.send_modify(|ingress| ingress.is_broken = true);
+    env.ingress.send_modify(|ingress| ingress.responds_not_found = true);
     env.create_routes_with_dns("web", &[APP]).await;
     let now = cluster_identity::now_unix();
     let company_cert = RouteCa::create("company", now).unwrap().issue(APP, now).unwrap();
@@ -198,7 +198,7 @@ async fn compromised_certificate_is_revoked_after_its_successor_serves() {
     env.create_routes_with_dns("web", &[APP]).await;
     let old = env.wait_for_certificate(APP).await;
     env.ingress.send_modify(|ingress| ingress.is_paused = true);
-    env.retry(APP, true).await.unwrap();
+    env.retry_certificate(APP, true).await.unwrap();
     let leader = eventually("the leader", async || env.cluster.leader(0).await).await;
     env.cluster.managers[leader].kill();
     env.ingress.send_modify(|ingress| ingress.is_paused = false);

@@ -20,12 +20,12 @@ pub struct PebbleOptions {
 }
 
 pub struct PebbleServer {
-    pub directory: String,
+    pub directory_url: String,
     /// Root certificate of the server's own TLS endpoint.
-    pub root: String,
+    pub root_pem: String,
     options: PebbleOptions,
     address: String,
-    admin: String,
+    admin_address: String,
     dns: String,
     dir: TempDir,
     children: Vec<Child>,
@@ -46,7 +46,7 @@ impl PebbleServer {
             "managementListenAddress": admin,
             "certificate": "chain",
             "privateKey": "key",
-            "httpPort": env.port,
+            "httpPort": env.challenge_port,
             "externalAccountBindingRequired": options.requires_eab,
             "externalAccountMACKeys": { KEY_ID: HMAC_KEY },
         }});
@@ -54,14 +54,22 @@ impl PebbleServer {
             std::fs::write(dir.path().join(name), text).unwrap();
         }
         let directory = format!("https://{address}/dir");
-        let mut pebble =
-            Self { directory, root, options, address, admin, dns, dir, children: Vec::new() };
+        let mut pebble = Self {
+            directory_url: directory,
+            root_pem: root,
+            options,
+            address,
+            admin_address: admin,
+            dns,
+            dir,
+            children: Vec::new(),
+        };
         let mut dns_server = Command::new("pebble-challtestsrv");
         dns_server.args(["-dns01", &pebble.dns, "-management", &management]);
         dns_server.args(["-defaultIPv6=", "-http01=", "-https01=", "-tlsalpn01="]);
         pebble.spawn_process(dns_server, "dns.log", &pebble.dns.clone()).await;
         pebble.start_server().await;
-        env.use_acme_server(&pebble.directory, &pebble.root).await;
+        env.use_acme_server(&pebble.directory_url, &pebble.root_pem).await;
         Some(pebble)
     }
 
@@ -81,10 +89,11 @@ impl PebbleServer {
 
     /// Returns the status of a certificate from Pebble's management API.
     pub fn certificate_status(&self, chain: &str) -> serde_json::Value {
-        let (_, serial) = cluster_identity::routes::renewal_id_parts(chain).unwrap();
-        let url = format!("https://{}/cert-status-by-serial/{}", self.admin, hex::encode(serial));
+        let (_, serial) = cluster_identity::routes::acme_renewal_id(chain).unwrap();
+        let url =
+            format!("https://{}/cert-status-by-serial/{}", self.admin_address, hex::encode(serial));
         let root = self.dir.path().join("root");
-        std::fs::write(&root, &self.root).unwrap();
+        std::fs::write(&root, &self.root_pem).unwrap();
         let mut curl = Command::new("curl");
         curl.args(["-sS", "--noproxy", "*", "-m", "30", &url, "--cacert"]).arg(root);
         let output = curl.output().unwrap();

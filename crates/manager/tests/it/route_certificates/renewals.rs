@@ -37,12 +37,12 @@ async fn ca_can_request_early_renewal() {
 async fn renewal_works_without_renewal_info_or_replaces() {
     let Some((env, mock)) = start(6).await else { return };
     mock.state()
-        .scripted
+        .scripted_responses
         .push(("/renewal-info", problem_response(404, "malformed", "not found", "")));
     env.create_routes_with_dns("web", &[APP]).await;
     let first = env.wait_for_certificate(APP).await;
     let conflict = problem_response(409, "alreadyReplaced", "it has a replacement order", "");
-    mock.state().scripted.push(("/new-order", conflict));
+    mock.state().scripted_responses.push(("/new-order", conflict));
     assert_ne!(env.wait_for_new_certificate(&first).await.key, first.key);
     let replaces = |order: &Value| order["replaces"].is_string();
     assert_eq!(
@@ -56,7 +56,7 @@ async fn rate_limit_retry_after_is_respected() {
     let Some((env, mock)) = start(90 * DAY_S).await else { return };
     let limit =
         problem_response(429, "rateLimited", "too many certificates", "retry-after: 259300\r\n");
-    mock.state().scripted.push(("/new-order", limit));
+    mock.state().scripted_responses.push(("/new-order", limit));
     env.create_routes_with_dns("web", &[APP]).await;
     env.wait_for_problem(
         APP,
@@ -70,19 +70,19 @@ async fn rate_limit_retry_after_is_respected() {
 async fn order_is_resumed_after_outage_and_recreated_if_lost() {
     let Some((env, mock)) = start(90 * DAY_S).await else { return };
     let outage = || ("/certificate", (502, String::new(), "<h1>Bad Gateway</h1>".to_owned()));
-    mock.state().scripted.push(outage());
+    mock.state().scripted_responses.push(outage());
     env.create_routes_with_dns("web", &[APP]).await;
     env.wait_for_problem(APP, "HTTP 502").await;
-    env.retry(APP, false).await.unwrap();
+    env.retry_certificate(APP, false).await.unwrap();
     let first = env.wait_for_certificate(APP).await;
     assert_eq!(mock.state().new_orders.len(), 1);
 
     mock.state()
-        .scripted
+        .scripted_responses
         .extend([outage(), ("/order", problem_response(404, "malformed", "no order", ""))]);
-    env.retry(APP, true).await.unwrap();
+    env.retry_certificate(APP, true).await.unwrap();
     env.wait_for_problem(APP, "HTTP 502").await;
-    env.retry(APP, false).await.unwrap();
+    env.retry_certificate(APP, false).await.unwrap();
     env.wait_for_new_certificate(&first).await;
     assert_eq!(mock.state().new_orders.len(), 3);
 }
@@ -95,14 +95,14 @@ async fn invalid_order_is_not_resumed() {
             json!({ "status": status, "authorizations": [], "finalize": "", "error": error });
         (200, "retry-after: 1\r\n".to_owned(), order.to_string())
     };
-    mock.state().scripted.extend([
+    mock.state().scripted_responses.extend([
         ("/finalize", order("processing", Value::Null)),
         ("/order", order("invalid", json!({ "detail": "Error finalizing order" }))),
     ]);
     env.create_routes_with_dns("web", &[APP]).await;
     env.wait_for_problem(APP, "the CA gave the order up: Error finalizing order; next try in ")
         .await;
-    env.retry(APP, false).await.unwrap();
+    env.retry_certificate(APP, false).await.unwrap();
     env.wait_for_certificate(APP).await;
     assert_eq!(mock.state().new_orders.len(), 2);
 }
@@ -112,10 +112,12 @@ async fn invalid_certificate_from_ca_is_rejected() {
     let Some((env, mock)) = start(90 * DAY_S).await else { return };
     let [_, foreign, _] = server_certificate();
     let bodies = [foreign, "x".repeat(300_000)];
-    mock.state().scripted.extend(bodies.map(|body| ("/certificate", (200, String::new(), body))));
+    mock.state()
+        .scripted_responses
+        .extend(bodies.map(|body| ("/certificate", (200, String::new(), body))));
     env.create_routes_with_dns("web", &[APP]).await;
     env.wait_for_problem(APP, "the CA's certificate is of no use: the key does not belong").await;
-    env.retry(APP, false).await.unwrap();
+    env.retry_certificate(APP, false).await.unwrap();
     env.wait_for_problem(APP, "larger than 256 KiB").await;
     assert!(env.ingress.borrow().certificates.is_empty());
 }
@@ -142,8 +144,10 @@ async fn profile_and_email_are_sent_to_the_ca() {
     let deactivated = || {
         problem_response(403, "unauthorized", "Account is not valid, has status deactivated", "")
     };
-    mock.state().scripted.extend([("/new-order", deactivated()), ("/new-order", deactivated())]);
-    env.retry(APP, true).await.unwrap();
+    mock.state()
+        .scripted_responses
+        .extend([("/new-order", deactivated()), ("/new-order", deactivated())]);
+    env.retry_certificate(APP, true).await.unwrap();
     env.wait_for_new_certificate(&first).await;
     assert_eq!(mock.state().contacts.len(), 3, "a new account");
 }
@@ -152,7 +156,7 @@ async fn profile_and_email_are_sent_to_the_ca() {
 async fn ca_error_details_are_shown_in_full() {
     let Some((env, mock)) = start(90 * DAY_S).await else { return };
     let link = format!("https://portal.example/sfe/v1/unpause?jwt={}", "x".repeat(600));
-    mock.state().scripted.extend([
+    mock.state().scripted_responses.extend([
         ("/directory", problem_response(503, "serverInternal", "Down for maintenance.", "")),
         (
             "/new-order",
@@ -162,7 +166,7 @@ async fn ca_error_details_are_shown_in_full() {
     env.create_routes_with_dns("web", &[APP]).await;
     env.wait_for_problem(APP, "HTTP 503 Service Unavailable: Down for maintenance; next try in ")
         .await;
-    env.retry(APP, false).await.unwrap();
+    env.retry_certificate(APP, false).await.unwrap();
     env.wait_for_problem(APP, &link).await;
 }
 
@@ -183,11 +187,11 @@ async fn pending_order_with_failed_authorization_is_abandoned() {
         });
         let failed = ("/authorization", (200, String::new(), failed.to_string()));
         mock.state().next_order_is_pending = true;
-        mock.state().scripted.extend([failed.clone(), failed]);
-        env.retry(APP, true).await.unwrap();
+        mock.state().scripted_responses.extend([failed.clone(), failed]);
+        env.retry_certificate(APP, true).await.unwrap();
         env.wait_for_problem(APP, expected).await;
     }
-    env.retry(APP, true).await.unwrap();
+    env.retry_certificate(APP, true).await.unwrap();
     env.wait_for_new_certificate(&first).await;
     assert_eq!(mock.state().new_orders.len(), 4);
 }
@@ -197,11 +201,11 @@ async fn failed_revocation_is_reported_and_retried_without_reason() {
     let Some((env, mock)) = start(90 * DAY_S).await else { return };
     env.create_routes_with_dns("web", &[APP]).await;
     env.wait_for_certificate(APP).await;
-    mock.state().scripted =
+    mock.state().scripted_responses =
         vec![("/revoke", problem_response(503, "serverInternal", "outage", "")); 20];
-    env.retry(APP, true).await.unwrap();
+    env.retry_certificate(APP, true).await.unwrap();
     env.wait_for_problem(APP, "the previous certificate is not revoked yet").await;
-    mock.state().scripted =
+    mock.state().scripted_responses =
         vec![("/revoke", problem_response(400, "badRevocationReason", "no", ""))];
     let is_revoked =
         async || (!env.route_status(APP).await.problem.contains("revoked")).then_some(());

@@ -30,7 +30,7 @@ async fn clients_trusting_both_roots_work_throughout_ca_rotation() {
     let new_root = rotate(false).await.unwrap().into_inner().certificate;
     let both = roots().await;
     assert_eq!(trusted_roots(&both).unwrap().len(), 2);
-    env.retry("nas", true).await.unwrap();
+    env.retry_certificate("nas", true).await.unwrap();
     let second = env.wait_for_new_certificate(&first).await;
     verify_chain(&old_root, &second.chain, "nas");
     verify_chain(&both, &second.chain, "nas");
@@ -59,14 +59,14 @@ async fn acme_key_rotation_stores_key_or_discards_account() {
 
     for force in [false, true] {
         let rejection = problem_response(400, "malformed", "JWS verification error", "");
-        mock.state().scripted.push(("/key-change", rejection));
+        mock.state().scripted_responses.push(("/key-change", rejection));
         let result = env.rotate_acme_key(force).await;
         assert!(result.error.contains("JWS verification error"), "{result:?}");
         assert!(!result.error.contains("could not be deactivated"), "{result:?}");
         assert_eq!(result.discarded, force);
     }
     assert_eq!(env.wait_for_certificate(APP).await, first);
-    env.retry(APP, true).await.unwrap();
+    env.retry_certificate(APP, true).await.unwrap();
     env.wait_for_new_certificate(&first).await;
     let requests = mock.state().contacts.len();
     assert_eq!(requests, 3, "an account was created and deactivated, and another one created");
@@ -74,7 +74,7 @@ async fn acme_key_rotation_stores_key_or_discards_account() {
     // A CA that no longer accepts the key also rejects the deactivation.
     for path in ["/key-change", "/account/"] {
         mock.state()
-            .scripted
+            .scripted_responses
             .push((path, problem_response(400, "malformed", "JWS verification error", "")));
     }
     let result = env.rotate_acme_key(true).await;

@@ -26,17 +26,17 @@ pub struct FakeIngress {
     pub certificates: BTreeMap<String, HostCertificate>,
     pub challenges: HashMap<String, String>,
     pub peak_challenges: usize,
-    pub requests: usize,
+    pub request_count: usize,
     /// While set, challenge requests block.
     pub is_paused: bool,
     /// While set, challenge requests get a 404 response.
-    pub is_broken: bool,
+    pub responds_not_found: bool,
 }
 
 pub struct RouteTestEnv {
     pub cluster: TestCluster,
     /// The port that serves challenges in place of port 80.
-    pub port: u16,
+    pub challenge_port: u16,
     pub ingress: Arc<watch::Sender<FakeIngress>>,
     /// Index of the manager that the user and the worker connect to: a follower, if there is one.
     manager: usize,
@@ -52,7 +52,7 @@ impl RouteTestEnv {
         let (port, ingress) = (listener.local_addr().unwrap().port(), Arc::default());
         tokio::spawn(sync_ingress(session, Arc::clone(&ingress)));
         tokio::spawn(serve_challenges(listener, Arc::clone(&ingress)));
-        Self { cluster, port, ingress, manager }
+        Self { cluster, challenge_port: port, ingress, manager }
     }
 
     pub fn control(&self) -> ControlClient<Channel> {
@@ -88,7 +88,7 @@ impl RouteTestEnv {
         self.control().create_service(request).await.unwrap().into_inner().id
     }
 
-    pub async fn retry(
+    pub async fn retry_certificate(
         &self,
         host: &str,
         new_key: bool,
@@ -150,12 +150,12 @@ async fn sync_ingress(mut session: WorkerSession, ingress: Arc<watch::Sender<Fak
         let view = &session.view;
         ingress.send_modify(|ingress| {
             ingress.certificates.clone_from(&view.certificates);
-            ingress.challenges = view.rules.challenges.clone().into_iter().collect();
+            ingress.challenges = view.ingress_rules.challenges.clone().into_iter().collect();
             ingress.peak_challenges = ingress.peak_challenges.max(ingress.challenges.len());
         });
         if acknowledged != view.endpoints_version {
             acknowledged = view.endpoints_version;
-            session.acknowledge(acknowledged.unwrap()).await;
+            session.acknowledge_endpoints(acknowledged.unwrap()).await;
         }
     }
 }
@@ -163,12 +163,12 @@ async fn sync_ingress(mut session: WorkerSession, ingress: Arc<watch::Sender<Fak
 pub async fn serve_challenges(listener: TcpListener, ingress: Arc<watch::Sender<FakeIngress>>) {
     while let Ok((mut stream, _)) = listener.accept().await {
         let Some((path, _)) = read_request(&mut stream).await else { continue };
-        ingress.send_modify(|ingress| ingress.requests += 1);
+        ingress.send_modify(|ingress| ingress.request_count += 1);
         let mut receiver = ingress.subscribe();
         let response = {
             let ingress = receiver.wait_for(|ingress| !ingress.is_paused).await.unwrap();
             let token = path.strip_prefix("/.well-known/acme-challenge/").unwrap();
-            match ingress.challenges.get(token).filter(|_| !ingress.is_broken) {
+            match ingress.challenges.get(token).filter(|_| !ingress.responds_not_found) {
                 Some(key_authorization) => format!("HTTP/1.0 200 OK\r\n\r\n{key_authorization}"),
                 None => "HTTP/1.0 404 Not Found\r\n\r\n".to_owned(),
             }

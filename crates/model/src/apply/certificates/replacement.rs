@@ -15,17 +15,22 @@ use crate::ingress::{MAX_ROUTES, RouteTls};
 const MAX_REVOCATIONS: usize = MAX_ROUTES;
 
 impl ApplyContext<'_> {
-    pub(super) fn retire_upload(&mut self, name: &str, date_ms: u64) -> Result<(), ApplyError> {
+    /// Removes an uploaded certificate. Hosts that still wait for a successor keep serving it, unless it has expired.
+    pub(super) fn retire_upload(
+        &mut self,
+        name: &str,
+        wall_time_ms: u64,
+    ) -> Result<(), ApplyError> {
         let store = self.state.certificates();
         let Some(upload) = store.uploaded.get(name) else { return Ok(()) };
         let upload = upload.clone();
         let uses_upload =
-            |host: &&String| store.uploaded_for(host).is_some_and(|entry| entry.0 == name);
+            |host: &&String| store.uploaded_certificate(host).is_some_and(|entry| entry.0 == name);
         let hosts = self.state.routes().map(|(route, _)| &route.host);
         let mut hosts: Vec<String> = hosts.filter(uses_upload).cloned().collect();
         hosts.dedup();
-        self.set_upload(name, None)?;
-        if upload.not_after_ms <= date_ms {
+        self.set_uploaded_certificate(name, None)?;
+        if upload.not_after_ms <= wall_time_ms {
             return Ok(());
         }
         for host in hosts {
@@ -34,7 +39,9 @@ impl ApplyContext<'_> {
             let gets_successor =
                 issuer == RouteTls::Internal || issuer == RouteTls::Auto && !host.starts_with('*');
             let has_capacity = store.issuances.len() < MAX_ISSUANCES;
-            if gets_successor && has_capacity && !has_usable_certificate(&issuance, issuer, date_ms)
+            if gets_successor
+                && has_capacity
+                && !has_usable_certificate(&issuance, issuer, wall_time_ms)
             {
                 let certificate = Some(upload.clone());
                 self.write_issuance(
@@ -47,7 +54,7 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn withdraw_upload(&mut self, name: &str) -> Result<(), ApplyError> {
-        self.set_upload(name, None)?;
+        self.set_uploaded_certificate(name, None)?;
         for host in self.state.certificates().hosts_with_retired_upload(name) {
             let issuance = self.state.certificates().issuance(&host).cloned().unwrap_or_default();
             self.write_issuance(&host, IssuanceState { certificate: None, ..issuance });
@@ -63,7 +70,7 @@ impl ApplyContext<'_> {
         }
         self.retry_issuance(host, true)?;
         let store = self.state.certificates();
-        if let Some((_, certificate)) = store.served_for(host)
+        if let Some((_, certificate)) = store.served_certificate(host)
             && let CertificateSource::Acme { directory } = &certificate.source
             && store
                 .revocations_of(host)
@@ -107,12 +114,12 @@ impl ApplyContext<'_> {
     }
 }
 
-fn has_usable_certificate(issuance: &IssuanceState, issuer: RouteTls, date_ms: u64) -> bool {
+fn has_usable_certificate(issuance: &IssuanceState, issuer: RouteTls, wall_time_ms: u64) -> bool {
     let Some(certificate) = &issuance.certificate else { return false };
     let is_from_issuer = matches!(
         (&certificate.source, issuer),
         (CertificateSource::Internal, RouteTls::Internal)
             | (CertificateSource::Acme { .. }, RouteTls::Auto)
     );
-    is_from_issuer && certificate.not_after_ms > date_ms && !issuance.needs_new_key
+    is_from_issuer && certificate.not_after_ms > wall_time_ms && !issuance.needs_new_key
 }

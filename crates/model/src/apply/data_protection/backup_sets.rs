@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::part_not_now;
+use super::part_precondition_error;
 use crate::apply::ApplyContext;
 use crate::command::ApplyError;
 use crate::id::NodeId;
@@ -31,11 +31,18 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    pub(super) fn repository_opened(&mut self, at: &PartAt, ticket: u64) -> Result<(), ApplyError> {
-        let run = self.part_at_epoch(at)?.1.backups.run.clone();
+    pub(super) fn mark_repository_open(
+        &mut self,
+        at: &PartAt,
+        ticket: u64,
+    ) -> Result<(), ApplyError> {
+        let run = self.current_part(at)?.1.backups.run.clone();
         let run = run.filter(|run| run.ticket == ticket && run.awaits_repository);
-        let set =
-            run.ok_or_else(|| part_not_now(at, "has no backup that waits for its repository"))?.set;
+        let set = run
+            .ok_or_else(|| {
+                part_precondition_error(at, "has no backup that waits for its repository")
+            })?
+            .set;
         for member in set.iter().chain([at]) {
             self.edit_part(&member.volume, member.part, |part| {
                 if let Some(run) = part.backups.run.as_mut().filter(|run| run.set == set) {
@@ -56,26 +63,26 @@ impl ApplyContext<'_> {
         for (offset, (at, from, node)) in (0..).zip(parts) {
             self.begin_restore(at, from, (*node, home_is_off), ticket.wrapping_add(offset), at_ms)?;
         }
-        self.link_restores(parts.iter().map(|(at, ..)| at.clone()).collect());
+        self.group_restores(parts.iter().map(|(at, ..)| at.clone()).collect());
         Ok(())
     }
 
-    /// Groups rollbacks into one set per home. All parts of a task share a home, so a failure does not block the
-    /// replicas on other nodes.
-    pub(super) fn link_rollbacks(&mut self, parts: &[(PartAt, u64)]) -> Result<(), ApplyError> {
+    /// Groups rollbacks into one set per home. All parts of a task share a home, so they roll back atomically, while a
+    /// failure on one node does not block the service's tasks on other nodes.
+    pub(super) fn group_rollbacks(&mut self, parts: &[(PartAt, u64)]) -> Result<(), ApplyError> {
         let mut sets: BTreeMap<NodeId, Vec<PartAt>> = BTreeMap::new();
         for (at, _) in parts {
-            sets.entry(self.part_at_epoch(at)?.1.home).or_default().push(at.clone());
+            sets.entry(self.current_part(at)?.1.home).or_default().push(at.clone());
         }
         for set in sets.into_values() {
-            self.link_restores(set);
+            self.group_restores(set);
         }
         Ok(())
     }
 
-    fn link_restores(&mut self, mut set: Vec<PartAt>) {
-        // A part without data is left out, because it has nothing to preserve. Its restore is retried until it
-        // succeeds, and its tasks wait.
+    fn group_restores(&mut self, mut set: Vec<PartAt>) {
+        // A part without previous data (`is_needed`) is left out of the set, because there is no consistent old state
+        // to preserve. The restore of such a part is retried until it succeeds, and the part's tasks wait.
         set.retain(|at| {
             self.active_restore(at).is_some_and(|restore| !restore.is_needed && !restore.is_dump())
         });
@@ -123,6 +130,6 @@ impl ApplyContext<'_> {
     }
 
     fn active_restore(&self, at: &PartAt) -> Option<&PartRestore> {
-        self.part_at_epoch(at).ok()?.1.restore.as_ref()
+        self.current_part(at).ok()?.1.restore.as_ref()
     }
 }

@@ -1,7 +1,7 @@
 //! Starts and finishes backups, backup checks and trial restores. Each such *run* covers one *part* (a node-local
 //! instance of a volume), and is identified by its *ticket*.
 
-use super::part_not_now;
+use super::part_precondition_error;
 use crate::apply::ApplyContext;
 use crate::command::ApplyError;
 use crate::validate::ValidationError;
@@ -11,27 +11,28 @@ use crate::volume::restore::RestoreOrigin;
 use crate::volume::{OperationOutcome, Part};
 
 impl ApplyContext<'_> {
-    /// Starts a run. `after` must be the ticket of the last backup attempt, so that a stale proposal is refused.
+    /// Starts a run. `last_ticket` must be the ticket of the last backup attempt, so that a stale proposal is refused.
     pub(super) fn begin_backup_run(
         &mut self,
         at: &PartAt,
         run: &BackupRun,
-        after: Option<u64>,
+        last_ticket: Option<u64>,
     ) -> Result<(), ApplyError> {
-        let (_, part) = self.part_at_epoch(at)?;
+        let (_, part) = self.current_part(at)?;
         self.existing_node(run.node)?;
         if let Some(other) = &part.backups.run {
-            return Err(part_not_now(
+            return Err(part_precondition_error(
                 at,
                 &format!("has a {} under way; wait for its end", other.work),
             ));
         }
-        let is_next = part.backups.backed_up.as_ref().map(|outcome| outcome.ticket) == after;
+        let is_up_to_date =
+            part.backups.backed_up.as_ref().map(|outcome| outcome.ticket) == last_ticket;
         let has_copy =
             run.node == part.home || part.second.iter().any(|second| second.node == run.node);
         let can_be_read = run.work != BackupOperation::Backup || part.is_settled() && has_copy;
-        if !is_next || !can_be_read || self.state.data_settings().backup_to.is_empty() {
-            return Err(part_not_now(at, "has changed meanwhile; try again"));
+        if !is_up_to_date || !can_be_read || self.state.data_settings().backup_to.is_empty() {
+            return Err(part_precondition_error(at, "has changed meanwhile; try again"));
         }
         self.edit_part(&at.volume, at.part, |part| {
             if part.backups.since_ms == 0 {
@@ -50,9 +51,9 @@ impl ApplyContext<'_> {
         backup: Option<&BackupRecord>,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
-        let backups = &self.part_at_epoch(at)?.1.backups;
+        let backups = &self.current_part(at)?.1.backups;
         let run = backups.run.clone().filter(|run| run.ticket == ticket);
-        let run = run.ok_or_else(|| part_not_now(at, "has no such work under way"))?;
+        let run = run.ok_or_else(|| part_precondition_error(at, "has no such work under way"))?;
         let before =
             if run.work == BackupOperation::Backup { &backups.backed_up } else { &backups.checked };
         let has_failed = |outcome: &OperationOutcome| outcome.error.is_some();
@@ -73,6 +74,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
+    /// after the target changes.
     pub(super) fn remember_backup_target(&mut self) {
         let target = self.state.data_settings().backup_to.clone();
         let names: Vec<String> = self.state.volumes().map(|(name, _)| name.to_owned()).collect();
@@ -87,7 +89,7 @@ impl ApplyContext<'_> {
 
     /// Resets the backup records of all parts before a switch to the target `next`, which has none of their backups
     /// yet.
-    pub(super) fn leave_backup_target(&mut self, next: &str) -> Result<(), ApplyError> {
+    pub(super) fn reset_backup_history(&mut self, next: &str) -> Result<(), ApplyError> {
         let scheduled =
             self.state.volumes().find(|(_, volume)| volume.spec.protection.backup_every_ms > 0);
         if let Some((name, _)) = scheduled.filter(|_| next.is_empty()) {

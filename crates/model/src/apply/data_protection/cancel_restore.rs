@@ -2,7 +2,7 @@
 //!
 //! A *ticket* is the id of one restore attempt. *Set-aside* data was replaced earlier, and is kept for a limited time.
 
-use super::part_not_now;
+use super::part_precondition_error;
 use crate::apply::ApplyContext;
 use crate::command::ApplyError;
 use crate::volume::Part;
@@ -16,12 +16,12 @@ impl ApplyContext<'_> {
         ticket: u64,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
-        let (_, part) = self.part_at_epoch(at)?;
+        let (_, part) = self.current_part(at)?;
         let restore = part.restore.as_ref().filter(|restore| restore.ticket == ticket);
-        let restore =
-            restore.ok_or_else(|| part_not_now(at, "has changed meanwhile; try again"))?;
+        let restore = restore
+            .ok_or_else(|| part_precondition_error(at, "has changed meanwhile; try again"))?;
         if let Some(reason) = cancel_blocker(at, part, restore) {
-            return Err(part_not_now(at, &reason));
+            return Err(part_precondition_error(at, &reason));
         }
         self.abort_restore(at, "it was cancelled", at_ms);
         self.record_volume_note(&at.volume, &format!("the restore of {at} was cancelled"), at_ms);
@@ -31,7 +31,8 @@ impl ApplyContext<'_> {
 
 /// Returns the reason why the restore cannot be cancelled, phrased to follow the part's name.
 fn cancel_blocker(at: &PartAt, part: &Part, restore: &PartRestore) -> Option<String> {
-    // The tasks of a lost part keep waiting, so they cannot start without data.
+    // A lost part (one whose node was removed) blocks its tasks even without a restore, so cancelling cannot start them
+    // on empty data.
     if part.lost {
         return None;
     }
@@ -40,7 +41,7 @@ fn cancel_blocker(at: &PartAt, part: &Part, restore: &PartRestore) -> Option<Str
         return Some(format!("has no data yet; `clusterctl volume rm {volume}` ends its restore"));
     }
     if restore.is_needed {
-        // A reset would also delete the set-aside data.
+        // `volume reset` would also delete the set-aside data, so it is suggested only if there is none.
         let remedy = match part.asides.last() {
             Some(aside) => format!(
                 "`clusterctl volume restore {at}~{}` restores the newest set-aside data",

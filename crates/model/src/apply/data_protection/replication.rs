@@ -5,7 +5,7 @@
 //! secondary. An *epoch* numbers one copy of a part, and a *ticket* matches reports to a second copy. The `order` of a
 //! takeover is the log index at which it was requested. An *aside* is replaced data that is kept for a limited time.
 
-use super::part_not_now;
+use super::part_precondition_error;
 use crate::apply::ApplyContext;
 use crate::command::ApplyError;
 use crate::id::{NodeId, TaskId};
@@ -23,15 +23,15 @@ impl ApplyContext<'_> {
         ticket: u64,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
-        let (volume, part) = self.part_at_epoch(at)?;
+        let (volume, part) = self.current_part(at)?;
         self.existing_node(node)?;
         let is_required = volume.spec.protection.second_copy && part.is_btrfs() && part.written;
         // While the home is down, the existing second copy may be the only data left, so it must not be replaced.
         if !is_required || !part.is_settled() || part.home == node || self.state.is_home_down(part)
         {
-            return Err(part_not_now(at, "gets no second copy there now"));
+            return Err(part_precondition_error(at, "gets no second copy there now"));
         }
-        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+        self.edit_part_and_prune(&at.volume, at.part, at_ms, |volume, part| {
             match part.second.as_mut().filter(|second| second.node == node) {
                 Some(second) => {
                     second.leased = leased;
@@ -48,23 +48,26 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    pub(super) fn place_replacement(
+    pub(super) fn place_replacement_copy(
         &mut self,
         at: &PartAt,
         node: Option<NodeId>,
         ticket: u64,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
-        let (_, part) = self.part_at_epoch(at)?;
+        let (_, part) = self.current_part(at)?;
         if let Some(node) = node {
             self.existing_node(node)?;
             let is_occupied =
                 part.home == node || part.replicas().any(|replica| replica.node == node);
             if is_occupied || part.second.is_none() || !part.is_settled() {
-                return Err(part_not_now(at, "cannot get a new second copy on that node now"));
+                return Err(part_precondition_error(
+                    at,
+                    "cannot get a new second copy on that node now",
+                ));
             }
         }
-        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+        self.edit_part_and_prune(&at.volume, at.part, at_ms, |volume, part| {
             let leased = part.second.as_ref().is_some_and(|second| second.leased);
             let new = |node| SecondCopy::new(node, volume.next_epoch(), ticket, leased, at_ms);
             part.replacement = node.map(new);
@@ -78,11 +81,14 @@ impl ApplyContext<'_> {
         node: NodeId,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
-        let (_, part) = self.part_at_epoch(at)?;
+        let (_, part) = self.current_part(at)?;
         if !self.state.can_promote_replacement(part, node, at_ms) {
-            return Err(part_not_now(at, "keeps its second copy until the replacement is current"));
+            return Err(part_precondition_error(
+                at,
+                "keeps its second copy until the replacement is current",
+            ));
         }
-        self.change_part(&at.volume, at.part, at_ms, |_, part| {
+        self.edit_part_and_prune(&at.volume, at.part, at_ms, |_, part| {
             part.drop_second_copy(at_ms);
             part.second = part.replacement.take();
         });
@@ -90,12 +96,14 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn drop_secondary(&mut self, at: &PartAt, at_ms: u64) -> Result<(), ApplyError> {
-        let (volume, part) = self.part_at_epoch(at)?;
+        let (volume, part) = self.current_part(at)?;
         if volume.spec.protection.second_copy || !part.is_settled() || self.state.is_home_down(part)
         {
-            return Err(part_not_now(at, "keeps its second copy"));
+            return Err(part_precondition_error(at, "keeps its second copy"));
         }
-        self.change_part(&at.volume, at.part, at_ms, |_, part| part.drop_second_copy(at_ms));
+        self.edit_part_and_prune(&at.volume, at.part, at_ms, |_, part| {
+            part.drop_second_copy(at_ms)
+        });
         Ok(())
     }
 
@@ -107,12 +115,13 @@ impl ApplyContext<'_> {
         home_failed: bool,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
-        let (_, part) = self.part_at_epoch(at)?;
+        let (_, part) = self.current_part(at)?;
         let second = part.replicas().find(|replica| replica.ticket == ticket);
-        let second = second.ok_or_else(|| part_not_now(at, "has another second copy by now"))?;
-        let (before, state) = (second.state, second.state_after(state));
+        let second =
+            second.ok_or_else(|| part_precondition_error(at, "has another second copy by now"))?;
+        let (before, state) = (second.state, second.state_after_report(state));
         let node = self.node_name(second.node);
-        self.change_part(&at.volume, at.part, at_ms, |_, part| {
+        self.edit_part_and_prune(&at.volume, at.part, at_ms, |_, part| {
             let mut replicas = part.second.iter_mut().chain(&mut part.replacement);
             let Some(second) = replicas.find(|replica| replica.ticket == ticket) else { return };
             if state != second.state {
@@ -121,7 +130,8 @@ impl ApplyContext<'_> {
             second.trouble = error.map(str::to_owned);
             second.home_failed = home_failed;
             if state == CopyState::Current {
-                // The copy's node has renamed the older copies that it started from, so their epochs no longer exist.
+                // The secondary built this copy by renaming older copies (`continues`), so their epochs no longer exist
+                // on disk and are removed from the asides.
                 let (node, old_epochs) = (second.node, std::mem::take(&mut second.continues));
                 (second.sets_aside, second.confirmed) = (0, true);
                 let is_renamed = |aside: &&mut SetAsideData| {
@@ -142,16 +152,16 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    pub(super) fn order_takeover(
+    pub(super) fn request_takeover(
         &mut self,
         at: &PartAt,
         cause: TakeoverCause,
         accepts_loss: bool,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
-        let (_, part) = self.part_at_epoch(at)?;
+        let (_, part) = self.current_part(at)?;
         if let Some(reason) = self.state.takeover_blocker(part, cause, accepts_loss) {
-            return Err(part_not_now(at, &reason));
+            return Err(part_precondition_error(at, &reason));
         }
         let (order, begun_at_ms) = (self.index, at_ms);
         self.abort_transfer(&at.volume, at.part, Some("its home failed".to_owned()), at_ms);
@@ -175,8 +185,8 @@ impl ApplyContext<'_> {
         self.edit_part(&at.volume, at.part, |part| {
             let Some(second) = &mut part.second else { return };
             let state = match error {
-                // The cause may be a full disk, and this copy may be the only data left. Marking it late lets users
-                // retry.
+                // The error may be a full disk, and this copy may be the only data left. The copy is therefore kept and
+                // only marked as lagging (`Late`), which lets users retry the takeover.
                 Some(_) => CopyState::Late { as_of_ms: None },
                 None if is_late && !accepts_loss && !is(Mutant::LateCopyTakesOver) => {
                     CopyState::Late { as_of_ms: None }
@@ -207,17 +217,17 @@ impl ApplyContext<'_> {
         at_ms: u64,
     ) -> Result<(), ApplyError> {
         let takeover = self.active_takeover(at, order)?.clone();
-        let (_, part) = self.part_at_epoch(at)?;
+        let (_, part) = self.current_part(at)?;
         let is_still_attached = takeover.cause == TakeoverCause::Failed && part.is_attached();
         if !takeover.ready || is_still_attached || !self.state.is_takeover_valid(part, &takeover) {
-            return Err(part_not_now(at, "cannot be taken over now"));
+            return Err(part_precondition_error(at, "cannot be taken over now"));
         }
         let (from, tasks) = (self.node_name(part.home), part.tasks.clone());
         let to = part.second.as_ref().map(|second| self.node_name(second.node)).unwrap_or_default();
         self.abort_restore(at, "its second copy took over", at_ms);
         let mark_lost = |id: TaskId| self.mark_task_lost(id, at_ms, "its data was taken over");
         tasks.into_iter().for_each(mark_lost);
-        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+        self.edit_part_and_prune(&at.volume, at.part, at_ms, |volume, part| {
             let Some(second) = part.second.take() else { return };
             let (node, epoch, was_lost) = (part.home, part.epoch, part.lost);
             part.set_home(second.node, second.epoch, at_ms);
@@ -238,7 +248,7 @@ impl ApplyContext<'_> {
 
     fn active_takeover(&self, at: &PartAt, order: u64) -> Result<&PendingTakeover, ApplyError> {
         let takeover =
-            self.part_at_epoch(at)?.1.takeover().filter(|takeover| takeover.order == order);
-        takeover.ok_or_else(|| part_not_now(at, "has no such takeover under way"))
+            self.current_part(at)?.1.takeover().filter(|takeover| takeover.order == order);
+        takeover.ok_or_else(|| part_precondition_error(at, "has no such takeover under way"))
     }
 }

@@ -4,7 +4,7 @@
 //! of a part, and a *ticket* is the id of one restore attempt. A *dump* is a backup that a command in the task writes
 //! and reads.
 
-use super::part_not_now;
+use super::part_precondition_error;
 use crate::ClusterVersion;
 use crate::apply::ApplyContext;
 use crate::command::ApplyError;
@@ -24,11 +24,11 @@ impl ApplyContext<'_> {
         at_ms: u64,
     ) -> Result<(), ApplyError> {
         let (origin, source_node) = self.resolve_origin(&at.volume, at.part, from)?;
-        let (_, part) = self.part_at_epoch(at)?;
+        let (_, part) = self.current_part(at)?;
         let is_restoring =
             part.restore.iter().any(|restore| !self.may_block_forever(part, restore));
         if is_restoring || part.transfer.is_some() || part.takeover().is_some() {
-            return Err(part_not_now(
+            return Err(part_precondition_error(
                 at,
                 "is being moved, restored or taken over; wait for the end",
             ));
@@ -36,7 +36,7 @@ impl ApplyContext<'_> {
         let is_home_down = self.state.is_home_down(part);
         if is_home_down && !part.lost && !home_is_off {
             let home = self.node_name(part.home);
-            return Err(part_not_now(
+            return Err(part_precondition_error(
                 at,
                 &format!(
                     "may still be written on {home}, which is down; make sure that it is off, and add \
@@ -48,7 +48,7 @@ impl ApplyContext<'_> {
         node.map(|node| self.check_restore_node(node)).transpose()?;
         let is_on_home = !is_home_down && part.epoch > 0 && node == Some(part.home);
         if origin.is_dump() && !is_home_down && node != Some(part.home) {
-            return Err(part_not_now(
+            return Err(part_precondition_error(
                 at,
                 "gets a dump in its task; move it first, or name no node",
             ));
@@ -66,13 +66,13 @@ impl ApplyContext<'_> {
             self.mark_task_lost(task, at_ms, "its data was restored elsewhere");
         }
         self.abort_restore(at, "another restore began", at_ms);
-        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+        self.edit_part_and_prune(&at.volume, at.part, at_ms, |volume, part| {
             let exists = !part.lost && part.epoch > 0;
             let is_needed = was_needed || !exists || !part.written;
             // A task that is still starting may have written.
             let has_data = exists && (part.written || part.is_attached());
-            // Set-aside in place needs btrfs. Before a dump is loaded into any other part, the old data is kept as a
-            // backup instead.
+            // Only btrfs can set data aside during an in-place restore. For a part on another file system, the old data
+            // is kept as a backup before the dump is loaded.
             let sets_aside = has_data && (!in_place || part.is_btrfs());
             let (epoch, form) = if in_place {
                 (part.epoch, part.form)
@@ -102,14 +102,14 @@ impl ApplyContext<'_> {
     /// down, or needs a serving task to load its dump.
     fn may_block_forever(&self, part: &Part, restore: &PartRestore) -> bool {
         let mut tasks = part.tasks.iter().filter_map(|id| self.state.task(*id));
-        restore.is_retried()
-            || restore.node.is_none_or(|node| self.state.is_down(node))
+        restore.must_be_retried()
+            || restore.node.is_none_or(|node| self.state.is_node_down(node))
             || restore.is_dump() && !tasks.any(|task| task.is_serving())
     }
 
     /// Aborts a restore without a report from its node. An in-place restore is assumed to have modified the data.
     pub(super) fn abort_restore(&mut self, at: &PartAt, reason: &str, at_ms: u64) {
-        self.change_part(&at.volume, at.part, at_ms, |_, part| {
+        self.edit_part_and_prune(&at.volume, at.part, at_ms, |_, part| {
             let in_place = part.is_restored_in_place();
             let Some(restore) = part.restore.take() else { return };
             part.restored = Some(OperationOutcome {
@@ -130,15 +130,16 @@ impl ApplyContext<'_> {
         ticket: u64,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
-        let (_, part) = self.part_at_epoch(at)?;
+        let (_, part) = self.current_part(at)?;
         self.check_restore_node(node)?;
         let restore = part.restore.as_ref().filter(|restore| restore.node.is_none());
-        let restore = restore.ok_or_else(|| part_not_now(at, "has no restore that waits"))?;
+        let restore =
+            restore.ok_or_else(|| part_precondition_error(at, "has no restore that waits"))?;
         let is_home_down = self.state.is_home_down(part);
         // The first attempt keeps its ticket, because the requesting client waits for that ticket.
         let was_attempted = restore.ticket == 0
             || part.restored.as_ref().is_some_and(|last| last.ticket == restore.ticket);
-        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+        self.edit_part_and_prune(&at.volume, at.part, at_ms, |volume, part| {
             if let Some(restore) = part.restore.as_mut().filter(|_| was_attempted) {
                 restore.ticket = ticket;
                 // The leftovers of the last attempt were discarded by epoch, so this attempt needs a new epoch.
@@ -152,7 +153,7 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn finish_restore(&mut self, at: &PartAt, error: Option<String>, at_ms: u64) {
-        let Ok((_, part)) = self.part_at_epoch(at) else { return };
+        let Ok((_, part)) = self.current_part(at) else { return };
         let is_home_down = self.state.is_home_down(part);
         let is_repeated = part.restored.as_ref().is_some_and(|last| last.error == error);
         match &error {
@@ -166,11 +167,11 @@ impl ApplyContext<'_> {
                 );
             }
         }
-        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+        self.edit_part_and_prune(&at.volume, at.part, at_ms, |volume, part| {
             let Some(restore) = part.restore.take() else { return };
             let has_failed = error.is_some();
             part.restored = Some(OperationOutcome { ticket: restore.ticket, at_ms, error });
-            if has_failed && restore.is_retried() {
+            if has_failed && restore.must_be_retried() {
                 part.restore = Some(PartRestore { node: None, ..restore });
             } else if restore.set.undoes.is_some() {
                 record_in_place_restore(part, &restore, at_ms);
@@ -186,17 +187,17 @@ impl ApplyContext<'_> {
         });
     }
 
-    /// Undoes an in-place restore by restoring the data that it set aside. The part stays closed to tasks.
+    /// Undoes an in-place restore by restoring the data that it set aside. No task may start with the part meanwhile.
     pub(super) fn undo_restore(&mut self, at: &PartAt, reason: &str, at_ms: u64) {
         self.record_volume_note(
             &at.volume,
             &format!("the restore of {at} is undone: {reason}"),
             at_ms,
         );
-        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+        self.edit_part_and_prune(&at.volume, at.part, at_ms, |volume, part| {
             let Some(undone) = part.restore.take() else { return };
             record_in_place_restore(part, &undone, at_ms);
-            let copies = vec![volume.copy(&at.volume, at.part, part.epoch)];
+            let copies = vec![volume.part_copy(&at.volume, at.part, part.epoch)];
             let outcome =
                 OperationOutcome { ticket: undone.ticket, at_ms, error: Some(reason.to_owned()) };
             part.restore = Some(PartRestore {
@@ -218,14 +219,14 @@ impl ApplyContext<'_> {
         ticket: u64,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
-        if self.state.is_home_down(self.part_at_epoch(at)?.1) {
-            return Err(part_not_now(at, "has its snapshots on a node that is down"));
+        if self.state.is_home_down(self.current_part(at)?.1) {
+            return Err(part_precondition_error(at, "has its snapshots on a node that is down"));
         }
         self.begin_restore(at, &RestorePoint::Snapshot(number), (None, false), ticket, at_ms)
     }
 
     /// Creates the volume `name` and restores a part of another volume into it.
-    pub(super) fn restore_as(
+    pub(super) fn restore_to_new_volume(
         &mut self,
         (name, spec): (&str, &VolumeSpec),
         (volume, part, from): (&str, PartName, &RestorePoint),
@@ -240,7 +241,7 @@ impl ApplyContext<'_> {
         let first =
             if spec.per == Some(PartScope::All) { PartName::All } else { PartName::Slot(1) };
         self.state.edit_volume(name, |volume| volume.parts.insert(first, Part::new(node, 0)));
-        self.change_part(name, first, at_ms, |volume, part| {
+        self.edit_part_and_prune(name, first, at_ms, |volume, part| {
             let (epoch, form) = (volume.next_epoch(), volume.spec.initial_storage());
             let (sets_aside, is_needed) = (0, true);
             let set = RestoreSet::default();
@@ -319,7 +320,7 @@ impl ApplyContext<'_> {
                 {
                     return Err(missing("snapshot", format!("{number} of {name}/{part}")));
                 }
-                let copies = vec![volume.copy(name, part, stored.epoch)];
+                let copies = vec![volume.part_copy(name, part, stored.epoch)];
                 Ok((RestoreOrigin::Snapshot { copies, number: *number }, Some(stored.home)))
             }
             RestorePoint::Aside(number) => {
@@ -327,7 +328,8 @@ impl ApplyContext<'_> {
                 let aside = stored.asides.iter().find(|aside| aside.number == *number);
                 let aside =
                     aside.ok_or_else(|| missing("data", format!("{name}/{part}~{number}")))?;
-                let copies = aside.epochs.iter().rev().map(|epoch| volume.copy(name, part, *epoch));
+                let copies =
+                    aside.epochs.iter().rev().map(|epoch| volume.part_copy(name, part, *epoch));
                 Ok((
                     RestoreOrigin::Aside { copies: copies.collect(), number: *number },
                     Some(aside.node),
@@ -406,8 +408,8 @@ fn record_in_place_restore(part: &mut Part, restore: &PartRestore, at_ms: u64) {
     part.second.iter_mut().for_each(|second| second.reset(restore.ticket, at_ms));
 }
 
-/// Returns the backup from which to restore a lost part. The recovered state may be an hour older than the newest
-/// backup, so a backup schedule counts even if no backup is recorded.
+/// Returns the backup from which to restore a lost part. The recovered cluster state may be an hour older than the
+/// newest backup and not list it, so a part with a backup schedule is assumed to have a backup.
 fn newest_backup(spec: &VolumeSpec, part: &Part) -> Option<RestorePoint> {
     let protection = &spec.protection;
     let is_dump = match &part.backups.last {

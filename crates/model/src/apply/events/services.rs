@@ -35,8 +35,8 @@ impl ApplyContext<'_> {
         self.record_event(Event { name: service.spec.name.clone(), ..event });
     }
 
-    /// Records an event about a queued change. The leader applies the change later, so only this event can name the
-    /// user. The service may not exist yet.
+    /// Records an event about a queued change. The leader applies the change later without a user, so only this event
+    /// can name the user who requested it. The service may not exist yet.
     pub(in crate::apply) fn record_queue_event(&mut self, spec: &ServiceSpec, text: &str) {
         let event = Event {
             service: spec.name.clone(),
@@ -70,9 +70,10 @@ fn events_for_change(old: &Service, new: &Service) -> Vec<(EventKind, EventDetai
     if let Some(rollout) =
         new.rollout.as_ref().filter(|new| has_rollout_changed(old.rollout.as_ref(), new))
     {
-        // The start of a rollout is recorded above, but without the reason for an automatic rollback.
-        let has_failed = rollout.kind == RolloutKind::Rollback && new.previous.is_none();
-        if !is_new_revision || has_failed {
+        // A new revision already has an event above. That event lacks the reason for an automatic rollback, so such a
+        // rollback gets a second event.
+        let is_automatic_rollback = rollout.kind == RolloutKind::Rollback && new.previous.is_none();
+        if !is_new_revision || is_automatic_rollback {
             let Rollout { kind, state, to, message: why, .. } = rollout.clone();
             events.push((EventKind::Rollout, EventDetail::Rollout { kind, state, to, why }));
         }

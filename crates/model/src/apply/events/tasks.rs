@@ -55,12 +55,12 @@ impl ApplyContext<'_> {
         }
     }
 
-    pub(in crate::apply) fn record_lost(&mut self, task: &Task) {
-        self.record_departure(task, task.node, true, EventDetail::Lost { tasks: 1 });
+    pub(in crate::apply) fn record_task_lost(&mut self, task: &Task) {
+        self.record_task_left_node(task, task.node, true, EventDetail::Lost { tasks: 1 });
     }
 
     /// Records a move if a rescheduled task is assigned to a different node than its predecessor.
-    pub(in crate::apply) fn record_placed(&mut self, task: &Task, node: NodeId) {
+    pub(in crate::apply) fn record_if_task_moved(&mut self, task: &Task, node: NodeId) {
         let TaskReason::Reschedule(why) = task.reason else { return };
         let Some(to) = self.state.node(node).map(|node| vec![node.name.clone()]) else { return };
         let previous =
@@ -73,7 +73,7 @@ impl ApplyContext<'_> {
         if from != Some(node) {
             let is_caused_by_node =
                 matches!(why, RescheduleCause::NodeDown | RescheduleCause::NodeDrained);
-            self.record_departure(
+            self.record_task_left_node(
                 task,
                 from,
                 is_caused_by_node,
@@ -82,7 +82,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    fn record_departure(
+    fn record_task_left_node(
         &mut self,
         task: &Task,
         from: Option<NodeId>,

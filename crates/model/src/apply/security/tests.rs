@@ -109,7 +109,7 @@ fn ca_rotation_waits_for_all_members_then_retires_old_ca() {
     assert_eq!(fixture.blockers(), [READY_NODE], "managers and absent nodes do not block");
     fixture.confirm(READY_NODE, CaPhase::Retire);
     fixture.advance(CaPhase::Retire).unwrap();
-    assert!(fixture.state.rotation().is_none());
+    assert!(fixture.state.ca_rotation().is_none());
     assert_eq!(fixture.state.security().unwrap().ca_rotated_at_ms, 200);
     assert!(fixture.rotate().is_err(), "the CA to replace is already retired");
 }
@@ -135,7 +135,7 @@ fn rotation_ignores_removed_nodes_and_stale_confirmations() {
     fixture.apply_ok(Command::RemoveNode { id: ABSENT_NODE, force: false, at_ms: 3 });
     assert_eq!(fixture.blockers(), [MANAGER, READY_NODE]);
     fixture.confirm(ABSENT_NODE, CaPhase::Reissue);
-    assert!(!fixture.state.rotation().unwrap().confirmed.contains_key(&ABSENT_NODE));
+    assert!(!fixture.state.ca_rotation().unwrap().confirmed.contains_key(&ABSENT_NODE));
     let other =
         SecurityCommand::ConfirmCa { node: READY_NODE, started_at_ms: 99, phase: CaPhase::Reissue };
     fixture.apply_security(other).unwrap();

@@ -8,14 +8,14 @@ use crate::alerts::*;
 use crate::cluster::Secret;
 use crate::command::{ApplyError, Command};
 use crate::monitoring::MonitoringChange;
-use crate::testing::oldest_reader;
+use crate::testing::min_reader_version;
 
-fn change(fixture: &mut ApplyFixture, change: AlertChange) -> Result<(), String> {
+fn apply_change(fixture: &mut ApplyFixture, change: AlertChange) -> Result<(), String> {
     let command = Command::ChangeMonitoring { change: MonitoringChange::Alerts(change), at_ms: 7 };
     fixture.apply(command).map(drop).map_err(|refusal: ApplyError| refusal.to_string())
 }
 
-fn create(
+fn create_target(
     fixture: &mut ApplyFixture,
     name: &str,
     destination: AlertDestination,
@@ -27,7 +27,7 @@ fn create(
         lines: 10,
         header_secret: None,
     };
-    change(fixture, AlertChange::Create { name: name.into(), spec: Box::new(spec) })
+    apply_change(fixture, AlertChange::Create { name: name.into(), spec: Box::new(spec) })
 }
 
 fn webhook() -> AlertDestination {
@@ -64,12 +64,12 @@ fn update_with_messages(fixture: &ApplyFixture, ids: std::ops::Range<u64>) -> Al
 #[test]
 fn target_names_are_unique_and_count_is_limited() {
     let mut fixture = ApplyFixture::default();
-    create(&mut fixture, "t0", webhook()).unwrap();
-    assert!(create(&mut fixture, "t0", webhook()).unwrap_err().contains("already taken"));
+    create_target(&mut fixture, "t0", webhook()).unwrap();
+    assert!(create_target(&mut fixture, "t0", webhook()).unwrap_err().contains("already taken"));
     for number in 1..MAX_ALERT_TARGETS {
-        create(&mut fixture, &format!("t{number}"), webhook()).unwrap();
+        create_target(&mut fixture, &format!("t{number}"), webhook()).unwrap();
     }
-    assert!(create(&mut fixture, "more", webhook()).unwrap_err().contains("100 targets"));
+    assert!(create_target(&mut fixture, "more", webhook()).unwrap_err().contains("100 targets"));
     assert!(!format!("{:?}", alerts(&fixture)).contains("chat.test"));
 }
 
@@ -82,41 +82,49 @@ fn mail_target_requires_server_and_blocks_its_removal() {
             (Some(server.into()), from.map(Into::into), login.map(Into::into));
         AlertChange::SetMail(Box::new(MailChange { server, from, login, ca_pem: None }))
     };
-    assert!(create(&mut fixture, "ops", mail("a@b.test")).unwrap_err().contains("--mail-server"));
+    assert!(
+        create_target(&mut fixture, "ops", mail("a@b.test")).unwrap_err().contains("--mail-server")
+    );
     let (server, from) = ("smtps://mail.test", Some("c@b.test"));
-    assert!(change(&mut fixture, set(server, None, None)).unwrap_err().contains("--mail-from"));
-    assert!(change(&mut fixture, set(server, from, Some("x"))).unwrap_err().contains("secret"));
-    change(&mut fixture, set(server, from, None)).unwrap();
-    let two_headers = create(&mut fixture, "ops", mail("a@b.test\r\nBcc: c@d.test"));
+    assert!(
+        apply_change(&mut fixture, set(server, None, None)).unwrap_err().contains("--mail-from")
+    );
+    assert!(
+        apply_change(&mut fixture, set(server, from, Some("x"))).unwrap_err().contains("secret")
+    );
+    apply_change(&mut fixture, set(server, from, None)).unwrap();
+    let two_headers = create_target(&mut fixture, "ops", mail("a@b.test\r\nBcc: c@d.test"));
     assert!(two_headers.unwrap_err().contains("is not an address"));
-    create(&mut fixture, "ops", mail("a@b.test")).unwrap();
-    assert!(change(&mut fixture, set("", None, None)).unwrap_err().contains("`ops` needs it"));
-    change(&mut fixture, AlertChange::Remove { name: "ops".into() }).unwrap();
-    change(&mut fixture, set("", None, None)).unwrap();
+    create_target(&mut fixture, "ops", mail("a@b.test")).unwrap();
+    assert!(
+        apply_change(&mut fixture, set("", None, None)).unwrap_err().contains("`ops` needs it")
+    );
+    apply_change(&mut fixture, AlertChange::Remove { name: "ops".into() }).unwrap();
+    apply_change(&mut fixture, set("", None, None)).unwrap();
     assert_eq!(alerts(&fixture).mail, MailSettings::default());
 }
 
 #[test]
 fn update_applies_once_and_message_waits_for_all_targets() {
     let mut fixture = ApplyFixture::default();
-    create(&mut fixture, "a", webhook()).unwrap();
-    create(&mut fixture, "b", webhook()).unwrap();
+    create_target(&mut fixture, "a", webhook()).unwrap();
+    create_target(&mut fixture, "b", webhook()).unwrap();
     let first = update_with_messages(&fixture, 0..1);
-    change(&mut fixture, first.clone()).unwrap();
-    assert!(change(&mut fixture, first).is_err());
+    apply_change(&mut fixture, first.clone()).unwrap();
+    assert!(apply_change(&mut fixture, first).is_err());
     for _ in 0..2 {
-        change(&mut fixture, AlertChange::Delivered { target: "a".into(), message: Some(0) })
+        apply_change(&mut fixture, AlertChange::Delivered { target: "a".into(), message: Some(0) })
             .unwrap();
     }
     let pending = |fixture: &ApplyFixture, name| alerts(fixture).pending_messages(name).count();
     assert_eq!((pending(&fixture, "a"), pending(&fixture, "b")), (0, 1));
 
     let flood = update_with_messages(&fixture, 1..MAX_OUTBOX_MESSAGES as u64 + 1);
-    change(&mut fixture, flood).unwrap();
+    apply_change(&mut fixture, flood).unwrap();
     assert_eq!(alerts(&fixture).outbox.len(), MAX_OUTBOX_MESSAGES);
     assert_eq!(["a", "b"].map(|name| alerts(&fixture).targets[name].lost), [0, 1]);
     for name in ["a", "b"] {
-        change(&mut fixture, AlertChange::Remove { name: name.into() }).unwrap();
+        apply_change(&mut fixture, AlertChange::Remove { name: name.into() }).unwrap();
     }
     assert_eq!(alerts(&fixture).outbox, []);
 }
@@ -147,7 +155,7 @@ fn only_new_formats_and_headers_require_version_0_4() {
         let mut fixture = ApplyFixture::default();
         fixture.apply(command(format, None)).unwrap();
         assert_eq!(
-            (command(format, None).min_version(), oldest_reader(&fixture.state)),
+            (command(format, None).min_version(), min_reader_version(&fixture.state)),
             (version, version)
         );
     }

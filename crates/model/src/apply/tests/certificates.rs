@@ -13,7 +13,7 @@ use crate::ingress::certificates::{
     IssuanceStep, IssuanceUpdate, TlsCertificate,
 };
 use crate::ingress::{IngressChange, IngressSettingsChange, Route, RoutingSpec};
-use crate::testing::oldest_reader;
+use crate::testing::min_reader_version;
 
 const PUBLIC: &str = "app.example.com";
 const PRIVATE: &str = "app.lab.internal";
@@ -72,7 +72,7 @@ fn set_account(directory: &str, before: Option<&str>, url: &str) -> CertificateC
 impl ApplyFixture {
     /// Returns a fixture with the ACME account `a` and a pending order for the public host.
     fn with_pending_order() -> Self {
-        let mut fixture = Self::web();
+        let mut fixture = Self::with_web_service();
         fixture.set_route_hosts(&[PUBLIC, PRIVATE]);
         fixture.set_acme_directory(DIRECTORY);
         fixture.change_certificates(set_account(DIRECTORY, None, "a")).unwrap();
@@ -105,14 +105,14 @@ impl ApplyFixture {
         self.apply(Command::ChangeCertificates(change))
     }
 
-    fn next_step(&self, host: &str, step: IssuanceStep) -> CertificateChange {
+    fn step_command(&self, host: &str, step: IssuanceStep) -> CertificateChange {
         let version =
             self.state.certificates().issuance(host).map_or(0, |issuance| issuance.version);
         CertificateChange::Advance(vec![IssuanceUpdate { host: host.into(), version, step }])
     }
 
     fn accepts_step(&mut self, host: &str, step: IssuanceStep) -> bool {
-        self.change_certificates(self.next_step(host, step))
+        self.change_certificates(self.step_command(host, step))
             == Ok(ApplyReply::Counted { taken: 1, refused: 0 })
     }
 
@@ -137,10 +137,11 @@ fn only_challenges_and_certificates_notify_workers() {
 #[test]
 fn repeated_or_stale_step_changes_nothing() {
     let mut fixture = ApplyFixture::with_pending_order();
-    let [first, deposed] = [challenged(), ordered("a")].map(|step| fixture.next_step(PUBLIC, step));
+    let [first, from_old_leader] =
+        [challenged(), ordered("a")].map(|step| fixture.step_command(PUBLIC, step));
     fixture.change_certificates(first.clone()).unwrap();
     let before = fixture.state.certificates().clone();
-    for late in [first, deposed] {
+    for late in [first, from_old_leader] {
         assert_eq!(
             fixture.change_certificates(late),
             Ok(ApplyReply::Counted { taken: 0, refused: 1 })
@@ -184,12 +185,12 @@ fn uploads_take_precedence_and_stop_orders() {
         let upload = CertificateChange::Upload { host: host.into(), certificate };
         fixture.change_certificates(upload.clone()).unwrap();
         assert!(fixture.notified_workers());
-        let (name, serving) = fixture.state.certificates().served_for(PUBLIC).unwrap();
+        let (name, serving) = fixture.state.certificates().served_certificate(PUBLIC).unwrap();
         assert_eq!((name, &serving.source), (host, &CertificateSource::Uploaded));
         fixture.change_certificates(upload).unwrap();
         assert!(!fixture.notified_workers() && !fixture.accepts_step(PUBLIC, ordered("a")));
     }
-    assert!(fixture.state.certificates().served_for("a.b.example.com").is_none());
+    assert!(fixture.state.certificates().served_certificate("a.b.example.com").is_none());
     assert!(
         fixture
             .change_certificates(CertificateChange::Retry { host: PUBLIC.into(), new_key: true })
@@ -230,7 +231,7 @@ fn ca_rotation_has_two_idempotent_steps() {
     fixture.change_certificates(begin("stolen")).unwrap();
     fixture.change_certificates(begin("new")).unwrap();
     assert_eq!(
-        (fixture.state.certificates().ca(), oldest_reader(&fixture.state)),
+        (fixture.state.certificates().ca(), min_reader_version(&fixture.state)),
         (Some(&ca("old")), ClusterVersion::V0_4)
     );
     assert!(fixture.change_certificates(finish("stolen")).is_err());
@@ -243,9 +244,9 @@ fn ca_rotation_has_two_idempotent_steps() {
             (Some(&ca("new")), None, 1)
         );
         assert!(
-            store.served_for(PRIVATE).is_some(),
+            store.served_certificate(PRIVATE).is_some(),
             "the old certificate is served until it is replaced"
         );
-        assert_eq!(oldest_reader(&fixture.state), ClusterVersion::V0_4);
+        assert_eq!(min_reader_version(&fixture.state), ClusterVersion::V0_4);
     }
 }

@@ -37,7 +37,7 @@ fn create_network(
 
 #[test]
 fn network_is_encrypted_if_requested_or_all_kernels_support_it() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     report_encryption(&mut fixture, 1, Some(true));
     report_encryption(&mut fixture, 2, Some(true));
     assert_eq!(create_network(&mut fixture, 1, "a", None), Some(true));
@@ -58,7 +58,7 @@ fn encryption_without_nodes_is_decided_at_first_assignment() {
     for (by_kernel, encrypted) in [(Some(true), true), (Some(false), false)] {
         let mut fixture = ApplyFixture { state: empty.state.clone(), index: empty.index };
         for node in [1, 2] {
-            fixture.join(NodeId(node));
+            fixture.join_node(NodeId(node));
             report_encryption(&mut fixture, node, by_kernel);
         }
         fixture.create(super::fixture::WEB, super::fixture::spec("web", &[])).expect("created");
@@ -75,7 +75,7 @@ fn encryption_without_nodes_is_decided_at_first_assignment() {
 /// permanent.
 #[test]
 fn default_network_waits_for_older_workers() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     assert_eq!(create_network(&mut fixture, 1, DEFAULT_NETWORK, None), None);
     report_encryption(&mut fixture, 1, Some(true));
     assert!(fixture.add_task(10, new_task(1, DesiredState::Running)) && fixture.assign(10, 1));
@@ -93,7 +93,7 @@ fn default_network_waits_for_older_workers() {
 
 #[test]
 fn node_without_encryption_rejects_encrypted_network_tasks() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     report_encryption(&mut fixture, 1, None);
     report_encryption(&mut fixture, 2, Some(false));
     create_network(&mut fixture, 1, DEFAULT_NETWORK, Some(true));

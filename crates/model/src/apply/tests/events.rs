@@ -15,7 +15,7 @@ use crate::ingress::{IngressChange, IngressSettingsChange};
 use crate::monitoring::MonitoringChange;
 use crate::scrape::{MetricsCa, ScrapingChange};
 use crate::task::{DesiredState, ObservedState, RescheduleCause, TaskReason};
-use crate::testing::oldest_reader;
+use crate::testing::min_reader_version;
 use crate::testing::round_trip;
 use crate::{PlanStep, State};
 
@@ -29,11 +29,11 @@ fn events(state: &State) -> Vec<(EventCursor, &Event)> {
     state.events().unwrap().after(EventCursor::default()).collect()
 }
 
-fn texts(fixture: &ApplyFixture) -> Vec<String> {
+fn event_texts(fixture: &ApplyFixture) -> Vec<String> {
     events(&fixture.state).iter().map(|(_, event)| event.to_string()).collect()
 }
 
-fn by_anna(command: Command) -> Envelope {
+fn as_user_anna(command: Command) -> Envelope {
     Envelope { user: "anna".into(), at_ms: Some(9), ..command.into() }
 }
 
@@ -55,17 +55,17 @@ fn report_exit(
 
 #[test]
 fn cluster_with_older_managers_records_no_events() {
-    let fixture = ApplyFixture::web();
+    let fixture = ApplyFixture::with_web_service();
     assert!(fixture.state.events().is_none());
-    assert_eq!(oldest_reader(&fixture.state), ClusterVersion::V0_2);
-    assert_eq!(oldest_reader(&with_events(fixture).state), ClusterVersion::V0_3);
+    assert_eq!(min_reader_version(&fixture.state), ClusterVersion::V0_2);
+    assert_eq!(min_reader_version(&with_events(fixture).state), ClusterVersion::V0_3);
 }
 
 #[test]
 fn state_is_reduced_for_0_2_only_if_just_events_are_lost() {
     assert_eq!(
-        with_events(ApplyFixture::web()).state.for_older_clients(),
-        ApplyFixture::web().state
+        with_events(ApplyFixture::with_web_service()).state.for_older_clients(),
+        ApplyFixture::with_web_service().state
     );
 
     let ca = MetricsCa { certificate: "root".into(), key: Secret::new("key".into()) };
@@ -76,11 +76,11 @@ fn state_is_reduced_for_0_2_only_if_just_events_are_lost() {
         Command::ChangeMonitoring { change: MonitoringChange::Scraping(token), at_ms: 2 },
         Command::ChangeIngress(IngressChange::Settings(Box::new(acme))),
     ] {
-        let mut fixture = with_events(ApplyFixture::web());
+        let mut fixture = with_events(ApplyFixture::with_web_service());
         fixture.apply(command).unwrap();
         assert_eq!(fixture.state.for_older_clients(), fixture.state);
     }
-    let mut fixture = with_events(ApplyFixture::web());
+    let mut fixture = with_events(ApplyFixture::with_web_service());
     fixture.update(WEB, |spec| spec.task.container.options.log.keep_off = true).unwrap();
     assert_eq!(fixture.state.for_older_clients(), fixture.state);
 }
@@ -88,19 +88,21 @@ fn state_is_reduced_for_0_2_only_if_just_events_are_lost() {
 #[test]
 fn events_name_the_user_and_refusals_record_none() {
     let mut fixture = with_events(ApplyFixture::default());
-    fixture.join(NodeId(1));
+    fixture.join_node(NodeId(1));
     let create = |id| Command::create_service(id, spec("web", &[]).into(), 3);
-    fixture.apply(by_anna(create(WEB))).unwrap();
-    fixture.apply(by_anna(create(ServiceId(2)))).unwrap_err();
+    fixture.apply(as_user_anna(create(WEB))).unwrap();
+    fixture.apply(as_user_anna(create(ServiceId(2)))).unwrap_err();
     fixture.update(WEB, |spec| spec.task.container.image = "web:2".into()).unwrap();
     fixture
         .update(WEB, |spec| spec.mode = crate::spec::ServiceMode::Replicated { replicas: 5 })
         .unwrap();
     let version = fixture.state.service(WEB).unwrap().version;
     fixture
-        .apply(by_anna(Command::RollBackService { id: WEB, version, to: None, at_ms: 5 }))
+        .apply(as_user_anna(Command::RollBackService { id: WEB, version, to: None, at_ms: 5 }))
         .unwrap();
-    fixture.apply(by_anna(Command::RemoveService { id: WEB, version: None, at_ms: 6 })).unwrap();
+    fixture
+        .apply(as_user_anna(Command::RemoveService { id: WEB, version: None, at_ms: 6 }))
+        .unwrap();
     let expected = [
         "node node-1 joined",
         "anna created service web",
@@ -109,12 +111,12 @@ fn events_name_the_user_and_refusals_record_none() {
         "anna rolled back service web to revision 1",
         "anna removed service web",
     ];
-    assert_eq!(texts(&fixture), expected);
+    assert_eq!(event_texts(&fixture), expected);
 }
 
 #[test]
 fn lost_and_moved_tasks_are_aggregated_under_their_cause() {
-    let mut fixture = with_events(ApplyFixture::web());
+    let mut fixture = with_events(ApplyFixture::with_web_service());
     fixture.start_task(10, 1, 1);
     fixture.start_task(11, 2, 1);
     let version = fixture.state.node(NodeId(1)).unwrap().version;
@@ -133,7 +135,7 @@ fn lost_and_moved_tasks_are_aggregated_under_their_cause() {
         PlanStep::Assign { task: TaskId(21), node: NodeId(2) },
     ];
     fixture.apply(Command::Plan { at_ms: 50, changes }).unwrap();
-    fixture.hello(NodeId(1), 1).unwrap();
+    fixture.report_node_ready(NodeId(1), 1).unwrap();
     report_exit(&mut fixture, 10, 60, |_| {});
     let expected = [
         "node-1 is down: silent for 3 s",
@@ -141,7 +143,7 @@ fn lost_and_moved_tasks_are_aggregated_under_their_cause() {
         "web: 2 tasks moved from node-1 to node-2 (node down)",
         "node-1 is back",
     ];
-    assert_eq!(texts(&fixture), expected);
+    assert_eq!(event_texts(&fixture), expected);
     let all = events(&fixture.state);
     let causes: Vec<_> = all.iter().map(|(_, event)| event.follows).collect();
     assert_eq!(causes, [None, Some(all[0].0), Some(all[0].0), None]);
@@ -149,29 +151,29 @@ fn lost_and_moved_tasks_are_aggregated_under_their_cause() {
 
 #[test]
 fn crash_loop_collapses_into_four_events_with_advancing_cursor() {
-    let mut fixture = with_events(ApplyFixture::web());
+    let mut fixture = with_events(ApplyFixture::with_web_service());
     let mut cursors = Vec::new();
     for task in 10..110 {
         fixture.start_task(task, 1, 1);
         report_exit(&mut fixture, task, task * 3000, |_| {});
-        cursors.push(fixture.state.events().unwrap().end());
+        cursors.push(fixture.state.events().unwrap().end_cursor());
     }
     assert!(cursors.is_sorted_by(|one, next| one < next));
     let since: Vec<_> =
         events(&fixture.state).iter().map(|(_, event)| event.covers_since_ms()).collect();
     assert_eq!(since, [30_000, 33_000, 36_000, 30_000]);
-    let actual = texts(&fixture);
+    let actual = event_texts(&fixture);
     assert_eq!(actual.len(), 4);
     assert_eq!(actual[0], "web.1 failed on node-1: exited with code 1");
     assert_eq!(actual[3], format!("{} (100 times in 5 min for web)", actual[0]));
     fixture.start_task(200, 1, 1);
     report_exit(&mut fixture, 200, 3_600_000, |_| {});
-    assert_eq!(texts(&fixture)[4], actual[0], "the count restarts after a long gap");
+    assert_eq!(event_texts(&fixture)[4], actual[0], "the count restarts after a long gap");
 }
 
 #[test]
 fn failures_are_classified_and_normal_stop_has_no_event() {
-    let mut fixture = with_events(ApplyFixture::web());
+    let mut fixture = with_events(ApplyFixture::with_web_service());
     let cases = [
         (ObservedState::Shutdown, 143, false, None),
         (ObservedState::Failed, 137, true, Some("out of memory: the kernel killed it")),
@@ -199,14 +201,14 @@ fn failures_are_classified_and_normal_stop_has_no_event() {
         "web.1 is unhealthy on node-1: status 500",
         "web.1 ended on node-1 with exit code 0",
     ];
-    assert_eq!(texts(&fixture), expected);
+    assert_eq!(event_texts(&fixture), expected);
     assert_eq!(events(&fixture.state)[3].1.happened.action(), "ended");
 }
 
 #[test]
 fn command_applied_twice_records_its_events_once() {
     let mut fixture = with_events(ApplyFixture::default());
-    let login = by_anna(Command::SetLogin {
+    let login = as_user_anna(Command::SetLogin {
         scope: "registry.example".into(),
         credentials: Some(crate::registry::LoginCredentials::Password {
             username: "anna".into(),
@@ -223,7 +225,7 @@ fn command_applied_twice_records_its_events_once() {
         fixture.apply(command.clone()).unwrap();
     }
     assert_eq!(
-        texts(&fixture),
+        event_texts(&fixture),
         ["anna changed the login for registry.example", "ben ran a program in web.1"]
     );
 }
@@ -232,17 +234,17 @@ fn command_applied_twice_records_its_events_once() {
 fn queueing_and_withdrawal_events_name_the_user() {
     let mut fixture = with_events(ApplyFixture::default());
     let change = ServiceChange::Create { id: WEB, spec: spec("web", &[]).into() };
-    let queue = by_anna(Command::from(ServiceWrite {
+    let queue = as_user_anna(Command::from(ServiceWrite {
         after: Some(vec![]),
         ..ServiceWrite::new(change, 9)
     }));
     fixture.apply(queue.clone()).unwrap();
     fixture.apply(queue).unwrap();
     let changes = vec![("web".into(), fixture.index)];
-    fixture.apply(by_anna(Command::WithdrawChanges { changes })).unwrap();
+    fixture.apply(as_user_anna(Command::WithdrawChanges { changes })).unwrap();
     let expected =
         ["web: a change was queued (by anna)", "web: the queued change was withdrawn (by anna)"];
-    assert_eq!(texts(&fixture), expected);
+    assert_eq!(event_texts(&fixture), expected);
 }
 
 #[test]
@@ -251,7 +253,7 @@ fn deposed_leader_event_is_ignored() {
     for (index, term) in [(1, 6), (2, 5), (3, 6)] {
         history.add(index, Event::new(index, EventKind::Manager, "m", EventDetail::Leads { term }));
     }
-    assert_eq!((history.leader_term(), history.end()), (6, EventCursor(1, 0)));
+    assert_eq!((history.leader_term(), history.end_cursor()), (6, EventCursor(1, 0)));
 }
 
 #[test]
@@ -276,12 +278,15 @@ fn events_are_limited_by_age_count_and_size() {
         count(&history)
     );
     history.evict_expired(u64::MAX);
-    assert_eq!((count(&history), history.end()), (0, EventCursor(50_000, MAX_EVENTS as u32 - 1)));
+    assert_eq!(
+        (count(&history), history.end_cursor()),
+        (0, EventCursor(50_000, MAX_EVENTS as u32 - 1))
+    );
 }
 
 #[test]
 fn event_history_survives_a_round_trip() {
-    let mut fixture = with_events(ApplyFixture::web());
+    let mut fixture = with_events(ApplyFixture::with_web_service());
     for task in 10..16 {
         fixture.start_task(task, 1, 1);
         report_exit(&mut fixture, task, task, |_| {});

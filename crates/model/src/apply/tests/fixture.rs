@@ -35,10 +35,10 @@ pub fn new_task(slot: u32, desired: DesiredState) -> NewTask {
 
 impl ApplyFixture {
     /// Returns a cluster of two nodes with capacity for two tasks each, and the service `web` on port 80.
-    pub fn web() -> Self {
+    pub fn with_web_service() -> Self {
         let mut fixture = Self::default();
-        fixture.join(NodeId(1));
-        fixture.join(NodeId(2));
+        fixture.join_node(NodeId(1));
+        fixture.join_node(NodeId(2));
         fixture.create(WEB, spec("web", &[(80, 8080)])).expect("created");
         fixture
     }
@@ -53,13 +53,13 @@ impl ApplyFixture {
         reply
     }
 
-    pub fn join(&mut self, id: NodeId) {
+    pub fn join_node(&mut self, id: NodeId) {
         let name = format!("node-{}", id.0);
         self.apply(Command::RegisterNode { id, name, at_ms: 1 }).expect("registered");
-        self.hello(id, 1).expect("ready");
+        self.report_node_ready(id, 1).expect("ready");
     }
 
-    pub fn hello(&mut self, id: NodeId, boot: u64) -> Result<ApplyReply, ApplyError> {
+    pub fn report_node_ready(&mut self, id: NodeId, boot: u64) -> Result<ApplyReply, ApplyError> {
         let description = Box::new(NodeDescription {
             address: format!("10.0.0.{}", id.0),
             mesh_port: 7101,
@@ -88,7 +88,7 @@ impl ApplyFixture {
     }
 
     /// Applies one plan step and returns whether it was accepted.
-    pub fn plan_step(&mut self, plan_step: PlanStep) -> bool {
+    pub fn apply_step(&mut self, plan_step: PlanStep) -> bool {
         let before = self.state.clone();
         let reply = self.apply(Command::Plan { at_ms: 5, changes: vec![plan_step] });
         let is_accepted = match reply {
@@ -102,19 +102,19 @@ impl ApplyFixture {
 
     pub fn add_task(&mut self, task: u64, new: NewTask) -> bool {
         let (base, tasks) = (TaskId(task), vec![new]);
-        self.plan_step(PlanStep::CreateTasks { service: WEB, revision: 1, base, tasks })
+        self.apply_step(PlanStep::CreateTasks { service: WEB, revision: 1, base, tasks })
     }
 
     pub fn assign(&mut self, task: u64, node: u64) -> bool {
-        self.plan_step(PlanStep::Assign { task: TaskId(task), node: NodeId(node) })
+        self.apply_step(PlanStep::Assign { task: TaskId(task), node: NodeId(node) })
     }
 
     pub fn set_desired(&mut self, task: u64, desired: DesiredState) -> bool {
         let (task, reason) = (TaskId(task), TaskReason::ScaleDown);
-        self.plan_step(PlanStep::SetDesired { task, desired, reason })
+        self.apply_step(PlanStep::SetDesired { task, desired, reason })
     }
 
-    pub fn report(&mut self, node: u64, task: u64, state: ObservedState) -> bool {
+    pub fn report_state(&mut self, node: u64, task: u64, state: ObservedState) -> bool {
         let report = StatusReport::new(TaskId(task), state, 100 + self.index);
         let reply = self.apply(Command::RecordStatus { reports: vec![(NodeId(node), report)] });
         reply == Ok(ApplyReply::Counted { taken: 1, refused: 0 })
@@ -124,16 +124,16 @@ impl ApplyFixture {
     pub fn start_task(&mut self, task: u64, slot: u32, node: u64) {
         assert!(self.add_task(task, new_task(slot, DesiredState::Running)));
         assert!(self.assign(task, node));
-        assert!(self.report(node, task, ObservedState::Running));
+        assert!(self.report_state(node, task, ObservedState::Running));
     }
 
-    pub fn node_down(&mut self, node: u64) -> bool {
+    pub fn fail_node(&mut self, node: u64) -> bool {
         let node = NodeId(node);
         let version = self.state.node(node).expect("known").version;
-        let down = self.plan_step(PlanStep::NodeDown { node, version, message: "silent".into() });
+        let down = self.apply_step(PlanStep::NodeDown { node, version, message: "silent".into() });
         let tasks: Vec<TaskId> = self.state.tasks_of_node(node).map(|task| task.id).collect();
         for task in tasks {
-            self.plan_step(PlanStep::Lose { task });
+            self.apply_step(PlanStep::Lose { task });
         }
         down
     }

@@ -10,7 +10,7 @@ const BACK_NETWORK: NetworkId = NetworkId(7);
 
 /// Returns a fixture with a network `back` of 32 addresses.
 fn with_back_network() -> ApplyFixture {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let subnets = vec!["172.30.0.0/27".parse().expect("a range")];
     let spec = NetworkSpec { name: "back".into(), subnets, ..NetworkSpec::default() };
     let pool = "10.192.0.0/10".parse().expect("a range");

@@ -34,7 +34,7 @@ fn cluster_is_bootstrapped_once_before_edits() {
 
 #[test]
 fn node_ids_and_names_are_unique() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let register =
         |id, name: &str| Command::RegisterNode { id: NodeId(id), name: name.into(), at_ms: 1 };
     let taken = ApplyError::NameTaken { kind: "node".into(), name: "node-1".into() };
@@ -46,46 +46,46 @@ fn node_ids_and_names_are_unique() {
 
 #[test]
 fn hello_from_an_earlier_boot_is_ignored() {
-    let mut fixture = ApplyFixture::web();
-    fixture.hello(NodeId(1), 5).expect("ready");
-    assert!(fixture.node_down(1));
+    let mut fixture = ApplyFixture::with_web_service();
+    fixture.report_node_ready(NodeId(1), 5).expect("ready");
+    assert!(fixture.fail_node(1));
     let before = fixture.state.clone();
-    fixture.hello(NodeId(1), 4).expect("accepted");
+    fixture.report_node_ready(NodeId(1), 4).expect("accepted");
     assert_eq!(fixture.state, before);
-    fixture.hello(NodeId(1), 5).expect("ready");
+    fixture.report_node_ready(NodeId(1), 5).expect("ready");
     assert_eq!(fixture.state.node(NodeId(1)).expect("known").state, NodeState::Ready);
 }
 
 #[test]
 fn node_down_is_refused_after_a_newer_hello() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let version = fixture.state.node(NodeId(1)).expect("known").version;
-    fixture.hello(NodeId(1), 2).expect("ready");
+    fixture.report_node_ready(NodeId(1), 2).expect("ready");
     let stale = PlanStep::NodeDown { node: NodeId(1), version, message: "silent".into() };
-    assert!(!fixture.plan_step(stale));
-    assert!(fixture.node_down(1));
-    assert!(!fixture.node_down(1), "the node is already down");
+    assert!(!fixture.apply_step(stale));
+    assert!(fixture.fail_node(1));
+    assert!(!fixture.fail_node(1), "the node is already down");
 }
 
 #[test]
 fn tasks_of_a_down_node_are_lost_and_release_resources() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
     fixture.start_task(11, 2, 2);
-    assert!(fixture.node_down(1));
+    assert!(fixture.fail_node(1));
     assert_eq!(fixture.task(10).status.state, ObservedState::Lost);
     assert!(fixture.task(10).status.started_at_ms > 0);
     assert_eq!(fixture.task(11).status.state, ObservedState::Running);
-    assert_eq!(fixture.state.usage(NodeId(1)).tasks, 0);
+    assert_eq!(fixture.state.node_usage(NodeId(1)).tasks, 0);
     assert_eq!(fixture.state.endpoints_version(), fixture.index);
     // The node returns and reports the task's actual final state.
-    assert!(fixture.report(1, 10, ObservedState::Failed));
-    assert!(!fixture.report(1, 10, ObservedState::Complete));
+    assert!(fixture.report_state(1, 10, ObservedState::Failed));
+    assert!(!fixture.report_state(1, 10, ObservedState::Complete));
 }
 
 #[test]
 fn removing_a_ready_node_requires_force() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
     let remove = |force| Command::RemoveNode { id: NodeId(1), force, at_ms: 7 };
     let refusal = ApplyError::NodeReady { name: "node-1".into() };
@@ -94,13 +94,16 @@ fn removing_a_ready_node_requires_force() {
     assert_eq!(fixture.task(10).status.state, ObservedState::Lost);
     assert_eq!(fixture.state.node_named("node-1"), None);
     assert!(matches!(fixture.apply(remove(true)), Err(ApplyError::NotFound { .. })));
-    assert!(!fixture.report(2, 10, ObservedState::Failed), "reports from other nodes are ignored");
+    assert!(
+        !fixture.report_state(2, 10, ObservedState::Failed),
+        "reports from other nodes are ignored"
+    );
     assert_eq!(fixture.state.service(WEB).map(|service| service.removed), Some(false));
 }
 
 #[test]
 fn node_update_requires_the_current_version() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let read = fixture.state.node(NodeId(1)).expect("known").version;
     let spec = NodeSpec { availability: NodeAvailability::Drain, ..NodeSpec::default() };
     let update =
@@ -115,11 +118,11 @@ fn node_update_requires_the_current_version() {
 /// Every endpoint change is sent to every worker, so only backends and ports may cause one.
 #[test]
 fn objects_without_backends_keep_the_endpoints_version() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let before = fixture.state.endpoints_version();
-    fixture.join(NodeId(3));
-    assert!(fixture.node_down(3));
-    fixture.hello(NodeId(3), 2).expect("ready again");
+    fixture.join_node(NodeId(3));
+    assert!(fixture.fail_node(3));
+    fixture.report_node_ready(NodeId(3), 2).expect("ready again");
     fixture.create(ServiceId(2), spec("plain", &[])).expect("created");
     let remove = Command::RemoveService { id: ServiceId(2), version: None, at_ms: 1 };
     fixture.apply(remove).expect("removed");
@@ -131,21 +134,21 @@ fn objects_without_backends_keep_the_endpoints_version() {
     assert!(serving > before);
     let version = fixture.state.node(NodeId(1)).expect("known").version;
     let node_down = PlanStep::NodeDown { node: NodeId(1), version, message: "silent".into() };
-    assert!(fixture.plan_step(node_down));
+    assert!(fixture.apply_step(node_down));
     let down = fixture.state.endpoints_version();
     assert!(down > serving);
-    fixture.hello(NodeId(1), 2).expect("ready again");
+    fixture.report_node_ready(NodeId(1), 2).expect("ready again");
     assert!(fixture.state.endpoints_version() > down);
 }
 
 #[test]
 fn node_index_lists_the_services_of_its_tasks() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(11, 1, 1);
     let (base, tasks) = (TaskId(12), vec![new_task(1, DesiredState::Running)]);
     let other = ServiceId(2);
     fixture.create(other, spec("other", &[])).expect("created");
-    assert!(fixture.plan_step(PlanStep::CreateTasks { service: other, revision: 1, base, tasks }));
+    assert!(fixture.apply_step(PlanStep::CreateTasks { service: other, revision: 1, base, tasks }));
     assert!(fixture.assign(12, 1));
     let services_on =
         |state: &State, node| state.services_of_node(NodeId(node)).into_iter().collect();
@@ -163,8 +166,8 @@ fn node_index_lists_the_services_of_its_tasks() {
         assert!(fixture.set_desired(task, DesiredState::Remove));
     }
     assert!(
-        fixture.report(1, 11, ObservedState::Shutdown)
-            && fixture.report(1, 12, ObservedState::Rejected)
+        fixture.report_state(1, 11, ObservedState::Shutdown)
+            && fixture.report_state(1, 12, ObservedState::Rejected)
     );
     assert_eq!(services_on(&fixture.state, 1), none);
 }

@@ -9,7 +9,7 @@ use crate::task::{DesiredState, ObservedState, TaskReason};
 
 #[test]
 fn slot_accepts_one_task_and_plan_counts_refusals() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let tasks = vec![
         new_task(1, DesiredState::Running),
         new_task(1, DesiredState::Ready),
@@ -25,15 +25,15 @@ fn slot_accepts_one_task_and_plan_counts_refusals() {
 
 #[test]
 fn task_creation_requires_existing_service_and_revision() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let create = |service, revision| PlanStep::CreateTasks {
         service,
         revision,
         base: TaskId(10),
         tasks: vec![new_task(1, DesiredState::Running)],
     };
-    assert!(!fixture.plan_step(create(ServiceId(9), 1)));
-    assert!(!fixture.plan_step(create(WEB, 2)));
+    assert!(!fixture.apply_step(create(ServiceId(9), 1)));
+    assert!(!fixture.apply_step(create(WEB, 2)));
     fixture.start_task(10, 1, 1);
     fixture.apply(Command::RemoveService { id: WEB, at_ms: 6, version: None }).expect("removed");
     let late = PlanStep::CreateTasks {
@@ -42,7 +42,7 @@ fn task_creation_requires_existing_service_and_revision() {
         base: TaskId(20),
         tasks: vec![new_task(2, DesiredState::Running)],
     };
-    assert!(!fixture.plan_step(late));
+    assert!(!fixture.apply_step(late));
 }
 
 /// Covers a plan for an earlier service that had the same id but another mode.
@@ -50,24 +50,27 @@ fn task_creation_requires_existing_service_and_revision() {
 fn tasks_are_pinned_to_nodes_only_in_global_modes() {
     let pinned =
         |slot| NewTask { target: Some(NodeId(1)), ..new_task(slot, DesiredState::Running) };
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     assert!(!fixture.add_task(10, pinned(1)), "a replica may run anywhere");
     assert!(fixture.add_task(11, new_task(1, DesiredState::Running)));
     let global = ServiceId(2);
     fixture
         .create(global, ServiceSpec { mode: ServiceMode::Global, ..spec("every", &[]) })
         .expect("created");
-    let mut offer = |base, task| {
+    let mut try_create = |base, task| {
         let (base, tasks) = (TaskId(base), vec![task]);
-        fixture.plan_step(PlanStep::CreateTasks { service: global, revision: 1, base, tasks })
+        fixture.apply_step(PlanStep::CreateTasks { service: global, revision: 1, base, tasks })
     };
-    assert!(!offer(20, new_task(1, DesiredState::Running)), "a global task needs a target node");
-    assert!(offer(21, pinned(1)));
+    assert!(
+        !try_create(20, new_task(1, DesiredState::Running)),
+        "a global task needs a target node"
+    );
+    assert!(try_create(21, pinned(1)));
 }
 
 #[test]
 fn task_starts_only_after_its_predecessor_stops() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
     assert!(fixture.set_desired(10, DesiredState::Shutdown));
     assert!(
@@ -77,7 +80,7 @@ fn task_starts_only_after_its_predecessor_stops() {
     assert!(fixture.add_task(11, new_task(1, DesiredState::Ready)));
     assert!(fixture.assign(11, 2));
     assert!(!fixture.set_desired(11, DesiredState::Running));
-    assert!(fixture.report(1, 10, ObservedState::Shutdown));
+    assert!(fixture.report_state(1, 10, ObservedState::Shutdown));
     assert!(fixture.set_desired(11, DesiredState::Running));
     assert!(!fixture.set_desired(11, DesiredState::Running), "the desired state only advances");
     assert!(!fixture.set_desired(11, DesiredState::Ready));
@@ -85,17 +88,17 @@ fn task_starts_only_after_its_predecessor_stops() {
 
 #[test]
 fn lost_task_does_not_block_its_successor() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
     assert!(fixture.set_desired(10, DesiredState::Shutdown));
     assert!(fixture.add_task(11, new_task(1, DesiredState::Ready)));
-    assert!(fixture.node_down(1));
+    assert!(fixture.fail_node(1));
     assert!(fixture.set_desired(11, DesiredState::Running));
 }
 
 #[test]
 fn assignments_are_revalidated() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     for (task, slot) in [(10, 1), (11, 2), (12, 3), (13, 4)] {
         assert!(fixture.add_task(task, new_task(slot, DesiredState::Running)));
     }
@@ -104,9 +107,9 @@ fn assignments_are_revalidated() {
     assert!(!fixture.assign(10, 2), "a task never moves");
     assert!(fixture.assign(11, 1));
     assert!(!fixture.assign(12, 1), "two cores hold two tasks");
-    assert!(fixture.report(1, 11, ObservedState::Failed));
+    assert!(fixture.report_state(1, 11, ObservedState::Failed));
     assert!(fixture.assign(12, 1), "a terminated task reserves no resources");
-    let reserved = fixture.state.usage(NodeId(1)).reserved;
+    let reserved = fixture.state.node_usage(NodeId(1)).reserved;
     assert_eq!(reserved, Resources { cpu_nanos: 2_000_000_000, memory_bytes: 128 << 20 });
 
     let version = fixture.state.node(NodeId(2)).expect("known").version;
@@ -120,7 +123,7 @@ fn assignments_are_revalidated() {
 
 #[test]
 fn constraints_are_revalidated() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture
         .update(WEB, |spec| {
             spec.task.placement.constraints =
@@ -133,14 +136,14 @@ fn constraints_are_revalidated() {
         base: TaskId(10),
         tasks: vec![new_task(1, DesiredState::Running)],
     };
-    assert!(fixture.plan_step(create));
+    assert!(fixture.apply_step(create));
     assert!(!fixture.assign(10, 1));
     assert!(fixture.assign(10, 2));
 }
 
 #[test]
 fn unassigned_task_is_shut_down_or_removed_immediately() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
     assert!(fixture.add_task(11, new_task(2, DesiredState::Running)));
     assert!(fixture.set_desired(10, DesiredState::Shutdown));
@@ -153,30 +156,30 @@ fn unassigned_task_is_shut_down_or_removed_immediately() {
 
 #[test]
 fn only_terminated_tasks_are_deleted() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
     let delete = PlanStep::Delete { task: TaskId(10) };
-    assert!(!fixture.plan_step(delete.clone()));
-    assert!(fixture.report(1, 10, ObservedState::Failed));
+    assert!(!fixture.apply_step(delete.clone()));
+    assert!(fixture.report_state(1, 10, ObservedState::Failed));
     assert!(fixture.set_desired(10, DesiredState::Shutdown));
-    assert!(fixture.plan_step(delete.clone()));
-    assert!(!fixture.plan_step(delete));
+    assert!(fixture.apply_step(delete.clone()));
+    assert!(!fixture.apply_step(delete));
     assert_eq!(fixture.state.tasks_of_slot(WEB, 1).count(), 0);
     assert_eq!(fixture.state.tasks_of_node(NodeId(1)).count(), 0);
 }
 
 #[test]
 fn pending_message_is_cleared_on_assignment() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
     let explain = PlanStep::Explain {
         reason: Default::default(),
         task: TaskId(10),
         message: "no room".into(),
     };
-    assert!(fixture.plan_step(explain.clone()));
+    assert!(fixture.apply_step(explain.clone()));
     assert_eq!(fixture.task(10).status.details.message.as_deref(), Some("no room"));
     assert!(fixture.assign(10, 1));
     assert_eq!(fixture.task(10).status.details.message, None);
-    assert!(!fixture.plan_step(explain));
+    assert!(!fixture.apply_step(explain));
 }

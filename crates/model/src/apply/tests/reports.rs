@@ -8,68 +8,68 @@ use crate::task::{DesiredState, ObservedState};
 
 #[test]
 fn late_and_duplicate_reports_are_ignored() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
-    assert!(!fixture.report(1, 10, ObservedState::Running), "the task has no node");
+    assert!(!fixture.report_state(1, 10, ObservedState::Running), "the task has no node");
     assert!(fixture.assign(10, 1));
-    assert!(!fixture.report(2, 10, ObservedState::Running), "the task is on another node");
-    assert!(fixture.report(1, 10, ObservedState::Running));
+    assert!(!fixture.report_state(2, 10, ObservedState::Running), "the task is on another node");
+    assert!(fixture.report_state(1, 10, ObservedState::Running));
     let since = fixture.task(10).status.started_at_ms;
-    assert!(!fixture.report(1, 10, ObservedState::Running));
-    assert!(!fixture.report(1, 10, ObservedState::Preparing));
-    assert!(fixture.report(1, 10, ObservedState::Failed));
-    assert!(!fixture.report(1, 10, ObservedState::Running));
-    assert!(!fixture.report(1, 10, ObservedState::Lost));
+    assert!(!fixture.report_state(1, 10, ObservedState::Running));
+    assert!(!fixture.report_state(1, 10, ObservedState::Preparing));
+    assert!(fixture.report_state(1, 10, ObservedState::Failed));
+    assert!(!fixture.report_state(1, 10, ObservedState::Running));
+    assert!(!fixture.report_state(1, 10, ObservedState::Lost));
     assert_eq!(fixture.task(10).status.started_at_ms, since);
-    assert!(!fixture.report(1, 99, ObservedState::Running), "unknown tasks are ignored");
+    assert!(!fixture.report_state(1, 99, ObservedState::Running), "unknown tasks are ignored");
 }
 
 #[test]
 fn stopping_task_records_its_withdrawal_index() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
-    assert_eq!(fixture.task(10).withdrawn, 0);
+    assert_eq!(fixture.task(10).withdrawn_index, 0);
     assert!(fixture.set_desired(10, DesiredState::Shutdown));
-    assert_eq!(fixture.task(10).withdrawn, fixture.index);
+    assert_eq!(fixture.task(10).withdrawn_index, fixture.index);
     assert_eq!(fixture.state.endpoints_version(), fixture.index);
     let withdrawn_at = fixture.index;
     assert!(fixture.set_desired(10, DesiredState::Remove));
-    assert_eq!(fixture.task(10).withdrawn, withdrawn_at);
-    assert!(fixture.report(1, 10, ObservedState::Shutdown));
+    assert_eq!(fixture.task(10).withdrawn_index, withdrawn_at);
+    assert!(fixture.report_state(1, 10, ObservedState::Shutdown));
     assert!(fixture.state.task(TaskId(10)).is_none(), "the stopped task is deleted");
 }
 
 #[test]
 fn task_that_received_no_traffic_has_no_withdrawal_index() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.update(WEB, |spec| spec.ports.clear()).expect("updated");
     let version = fixture.state.endpoints_version();
     fixture.start_task(10, 1, 1);
     assert!(fixture.set_desired(10, DesiredState::Shutdown));
-    assert_eq!((fixture.task(10).withdrawn, fixture.state.endpoints_version()), (0, version));
+    assert_eq!((fixture.task(10).withdrawn_index, fixture.state.endpoints_version()), (0, version));
 
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
     assert!(fixture.assign(10, 1));
     assert!(fixture.set_desired(10, DesiredState::Shutdown));
-    assert_eq!(fixture.task(10).withdrawn, 0);
+    assert_eq!(fixture.task(10).withdrawn_index, 0);
 }
 
 #[test]
 fn failed_task_leaves_endpoints_without_withdrawal_index() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
-    assert!(fixture.report(1, 10, ObservedState::Failed));
-    assert_eq!(fixture.task(10).withdrawn, 0);
+    assert!(fixture.report_state(1, 10, ObservedState::Failed));
+    assert_eq!(fixture.task(10).withdrawn_index, 0);
     assert_eq!(fixture.state.endpoints_version(), fixture.index);
 }
 
 #[test]
 fn message_updates_within_a_state_are_monotonic() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
     assert!(fixture.assign(10, 1));
-    assert!(fixture.report(1, 10, ObservedState::Starting));
+    assert!(fixture.report_state(1, 10, ObservedState::Starting));
     let mut send_message = |number: u64, text: &str| {
         let report = StatusReport {
             message: Some(text.into()),

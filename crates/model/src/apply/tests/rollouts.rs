@@ -28,18 +28,18 @@ fn rollout_action(
     fixture.apply(Command::SteerRollout { id: WEB, steer: rollout_action, at_ms: 50 })
 }
 
-fn task_beside(slot: u32, desired: DesiredState, old: u64) -> NewTask {
+fn overlapping_task(slot: u32, desired: DesiredState, old: u64) -> NewTask {
     NewTask { beside: Some(TaskId(old)), ..new_task(slot, desired) }
 }
 
 #[test]
 fn update_starts_a_rollout_of_the_filled_slots() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     assert_eq!(service(&fixture).rollout, None);
     fixture.start_task(10, 1, 1);
     fixture.start_task(11, 2, 2);
     // The planner has not handled this failure yet, so the slot still counts as outdated.
-    fixture.report(2, 11, ObservedState::Failed);
+    fixture.report_state(2, 11, ObservedState::Failed);
     update_image(&mut fixture, "web:2");
     let first = rollout(&fixture);
     assert_eq!((first.kind, first.state), (RolloutKind::Update, RolloutState::Running));
@@ -52,7 +52,7 @@ fn update_starts_a_rollout_of_the_filled_slots() {
 
 #[test]
 fn rollout_without_tasks_completes_immediately() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     update_image(&mut fixture, "web:2");
     assert_eq!(rollout(&fixture).state, RolloutState::Completed);
     assert_eq!(&*rollout(&fixture).message, "no task had to move");
@@ -61,7 +61,7 @@ fn rollout_without_tasks_completes_immediately() {
 
 #[test]
 fn placement_change_replaces_only_tasks_on_unsuitable_nodes() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
     fixture.start_task(11, 2, 2);
     let version = fixture.state.node(NodeId(1)).expect("known").version;
@@ -73,14 +73,16 @@ fn placement_change_replaces_only_tasks_on_unsuitable_nodes() {
     assert_eq!(rollout(&fixture).total, 1);
     let outdated = |task| fixture.state.is_outdated(service(&fixture), fixture.task(task));
     assert!(!outdated(10) && outdated(11));
-    // The node still meets the old revision's constraints, so the rollout moves the task, and not a drain.
+    // The node still meets the old revision's constraints, so the task is not evicted. The rollout replaces it instead.
     let node = fixture.state.node(NodeId(2)).expect("known");
-    assert!(service(&fixture).may_stay(1, node) && !service(&fixture).may_stay(2, node));
+    assert!(
+        service(&fixture).task_may_stay_on(1, node) && !service(&fixture).task_may_stay_on(2, node)
+    );
 }
 
 #[test]
 fn pause_resume_and_promote_require_a_matching_state() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     assert!(
         rollout_action(&mut fixture, RolloutAction::Pause).is_err(),
         "no rollout is in progress"
@@ -99,16 +101,16 @@ fn pause_resume_and_promote_require_a_matching_state() {
     let resumed = rollout(&fixture);
     assert_eq!((resumed.state, resumed.started_at_ms), (RolloutState::Running, 50));
     fixture.update(WEB, |spec| spec.update.canary = 1).expect("updated");
-    assert_eq!(service(&fixture).canaries(), 1);
+    assert_eq!(service(&fixture).canary_count(), 1);
     rollout_action(&mut fixture, RolloutAction::Promote).expect("promoted");
     assert!(rollout(&fixture).promoted);
-    assert_eq!(service(&fixture).canaries(), 0);
+    assert_eq!(service(&fixture).canary_count(), 0);
     assert!(rollout_action(&mut fixture, RolloutAction::Promote).is_err());
 }
 
 #[test]
 fn rollout_write_requires_current_or_same_plan_version() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
     update_image(&mut fixture, "web:2");
     let read = rollout(&fixture);
@@ -117,13 +119,13 @@ fn rollout_write_requires_current_or_same_plan_version() {
         version,
         rollout: Box::new(Rollout { failures, ..read.clone() }),
     };
-    assert!(!fixture.plan_step(set(read.version + 1, 1)), "the version never existed");
-    assert!(!fixture.plan_step(set(WRITTEN_BY_THIS_PLAN, 1)), "this plan wrote nothing before");
+    assert!(!fixture.apply_step(set(read.version + 1, 1)), "the version never existed");
+    assert!(!fixture.apply_step(set(WRITTEN_BY_THIS_PLAN, 1)), "this plan wrote nothing before");
     let changes = vec![set(read.version, 1), set(WRITTEN_BY_THIS_PLAN, 2)];
     let reply = fixture.apply(Command::Plan { at_ms: 6, changes });
     assert_eq!(reply, Ok(ApplyReply::Counted { taken: 2, refused: 0 }));
     assert_eq!(rollout(&fixture).failures, 2);
-    assert!(!fixture.plan_step(set(read.version, 3)), "the version is stale");
+    assert!(!fixture.apply_step(set(read.version, 3)), "the version is stale");
     // A user's action in between makes all steps of the plan stale.
     rollout_action(&mut fixture, RolloutAction::Pause).expect("paused");
     let changes = vec![set(read.version, 4), set(WRITTEN_BY_THIS_PLAN, 5)];
@@ -133,41 +135,41 @@ fn rollout_write_requires_current_or_same_plan_version() {
 
 #[test]
 fn automatic_rollback_applies_only_to_updates() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
     update_image(&mut fixture, "web:2");
     let (base, tasks) = (TaskId(11), vec![new_task(2, DesiredState::Running)]);
-    assert!(fixture.plan_step(PlanStep::CreateTasks { service: WEB, revision: 2, base, tasks }));
+    assert!(fixture.apply_step(PlanStep::CreateTasks { service: WEB, revision: 2, base, tasks }));
     let rollback = |fixture: &ApplyFixture| {
         let version = rollout(fixture).version;
         PlanStep::RollBack { service: WEB, version, message: "too much failed".into() }
     };
     let change = rollback(&fixture);
-    assert!(fixture.plan_step(change));
+    assert!(fixture.apply_step(change));
     let current = rollout(&fixture);
     assert_eq!((current.kind, current.from, current.to), (RolloutKind::Rollback, 2, 1));
     assert_eq!((current.state, current.total), (RolloutState::Running, 1), "slot 1 never moved");
     assert_eq!(service(&fixture).spec.task.container.image, "web:1");
     assert_eq!(service(&fixture).previous, None, "a failed revision is no rollback target");
     let again = rollback(&fixture);
-    assert!(!fixture.plan_step(again), "a rollback is not rolled back");
+    assert!(!fixture.apply_step(again), "a rollback is not rolled back");
 }
 
 #[test]
 fn older_task_decides_whether_slot_is_outdated_unless_terminated() {
     for ended in [false, true] {
-        let mut fixture = ApplyFixture::web();
+        let mut fixture = ApplyFixture::with_web_service();
         fixture.start_task(10, 1, 1);
         update_image(&mut fixture, "web:2");
-        let (base, tasks) = (TaskId(11), vec![task_beside(1, DesiredState::Running, 10)]);
-        assert!(fixture.plan_step(PlanStep::CreateTasks {
+        let (base, tasks) = (TaskId(11), vec![overlapping_task(1, DesiredState::Running, 10)]);
+        assert!(fixture.apply_step(PlanStep::CreateTasks {
             service: WEB,
             revision: 2,
             base,
             tasks
         }));
         if ended {
-            fixture.report(1, 10, ObservedState::Failed);
+            fixture.report_state(1, 10, ObservedState::Failed);
         }
         let version = service(&fixture).version;
         let rollback = Command::RollBackService { id: WEB, version, to: None, at_ms: 9 };
@@ -178,37 +180,37 @@ fn older_task_decides_whether_slot_is_outdated_unless_terminated() {
 
 #[test]
 fn slot_holds_two_tasks_only_as_a_pair() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
-    assert!(!fixture.add_task(11, task_beside(1, DesiredState::Running, 99)), "no such task");
+    assert!(!fixture.add_task(11, overlapping_task(1, DesiredState::Running, 99)), "no such task");
     assert!(
-        !fixture.add_task(11, task_beside(2, DesiredState::Running, 10)),
+        !fixture.add_task(11, overlapping_task(2, DesiredState::Running, 10)),
         "the partner is in another slot"
     );
-    assert!(fixture.add_task(11, task_beside(1, DesiredState::Running, 10)));
+    assert!(fixture.add_task(11, overlapping_task(1, DesiredState::Running, 10)));
     assert!(
-        !fixture.add_task(12, task_beside(1, DesiredState::Running, 10)),
+        !fixture.add_task(12, overlapping_task(1, DesiredState::Running, 10)),
         "the task already has a partner"
     );
     assert!(fixture.assign(11, 2));
     assert!(fixture.set_desired(10, DesiredState::Shutdown));
     assert!(!fixture.add_task(12, new_task(1, DesiredState::Ready)), "the new task fills the slot");
     // While the first task is still stopping, a third task may be prepared but not started.
-    assert!(!fixture.add_task(12, task_beside(1, DesiredState::Running, 11)));
-    assert!(fixture.add_task(12, task_beside(1, DesiredState::Ready, 11)));
+    assert!(!fixture.add_task(12, overlapping_task(1, DesiredState::Running, 11)));
+    assert!(fixture.add_task(12, overlapping_task(1, DesiredState::Ready, 11)));
     assert!(!fixture.set_desired(12, DesiredState::Running));
-    fixture.report(1, 10, ObservedState::Shutdown);
+    fixture.report_state(1, 10, ObservedState::Shutdown);
     assert!(fixture.set_desired(12, DesiredState::Running));
 }
 
 #[test]
 fn older_task_may_start_while_its_partner_runs() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     assert!(fixture.add_task(10, new_task(1, DesiredState::Ready)));
-    assert!(fixture.add_task(11, task_beside(1, DesiredState::Running, 10)));
-    assert!(fixture.assign(11, 1) && fixture.report(1, 11, ObservedState::Running));
+    assert!(fixture.add_task(11, overlapping_task(1, DesiredState::Running, 10)));
+    assert!(fixture.assign(11, 1) && fixture.report_state(1, 11, ObservedState::Running));
     let (task, reason) = (TaskId(10), TaskReason::Restart);
-    assert!(fixture.plan_step(PlanStep::SetDesired {
+    assert!(fixture.apply_step(PlanStep::SetDesired {
         task,
         desired: DesiredState::Running,
         reason

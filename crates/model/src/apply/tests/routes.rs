@@ -12,7 +12,7 @@ use crate::queue::{DependencyCondition, ServiceDependency};
 use crate::spec::{PortSpec, ServiceMode, ServiceSpec};
 use crate::state::State;
 use crate::task::DesiredState;
-use crate::testing::oldest_reader;
+use crate::testing::min_reader_version;
 use crate::testing::round_trip;
 
 const API: ServiceId = ServiceId(2);
@@ -40,14 +40,14 @@ fn write_command(
     })
 }
 
-fn create_api() -> ServiceChange {
+fn api_service_change() -> ServiceChange {
     ServiceChange::Create { id: API, spec: Arc::new(spec("api", &[])) }
 }
 
 impl ApplyFixture {
     /// Returns a fixture in which `web` has a route instead of its published port 80.
     fn with_route() -> Self {
-        let mut fixture = Self::web();
+        let mut fixture = Self::with_web_service();
         fixture.update_routes(routing(&["example.com"]), |spec| spec.ports.clear()).unwrap();
         fixture
     }
@@ -95,7 +95,7 @@ fn route_belongs_to_one_service_until_its_removal() {
     let mut fixture = ApplyFixture::with_route();
     fixture.start_task(1, 1, 1);
     let taken = fixture.apply(write_command(
-        create_api(),
+        api_service_change(),
         Vec::new(),
         routing(&["example.com/api", "example.com"]),
     ));
@@ -105,8 +105,10 @@ fn route_belongs_to_one_service_until_its_removal() {
     );
     let mut plain = routing(&["example.com/api"]);
     plain.routes[0].tls = RouteTls::Off;
-    let tls_conflict =
-        fixture.apply(write_command(create_api(), Vec::new(), plain)).unwrap_err().to_string();
+    let tls_conflict = fixture
+        .apply(write_command(api_service_change(), Vec::new(), plain))
+        .unwrap_err()
+        .to_string();
     assert!(
         tls_conflict.contains("routes[0].tls") && tls_conflict.contains("`web`"),
         "{tls_conflict}"
@@ -119,7 +121,7 @@ fn route_belongs_to_one_service_until_its_removal() {
     );
     fixture
         .apply(write_command(
-            create_api(),
+            api_service_change(),
             Vec::new(),
             routing(&["example.com/api", "example.com"]),
         ))
@@ -129,8 +131,9 @@ fn route_belongs_to_one_service_until_its_removal() {
 
 #[test]
 fn published_ports_80_and_443_conflict_with_routes() {
-    let mut fixture = ApplyFixture::web();
-    let refusal = fixture.apply(write_command(create_api(), Vec::new(), routing(&["example.com"])));
+    let mut fixture = ApplyFixture::with_web_service();
+    let refusal =
+        fixture.apply(write_command(api_service_change(), Vec::new(), routing(&["example.com"])));
     assert_eq!(refusal, Err(ApplyError::RoutesNeedPort { port: 80, service: "web".into() }));
 
     fixture.update_routes(routing(&["example.com"]), |spec| spec.ports.clear()).unwrap();
@@ -139,12 +142,12 @@ fn published_ports_80_and_443_conflict_with_routes() {
 
     fixture.update_routes(routing(&[]), |spec| spec.ports.push(PortSpec::new(80, 80))).unwrap();
     assert!(fixture.bumped_endpoints());
-    assert!(oldest_reader(&fixture.state) == ClusterVersion::V0_2, "no routing state remains");
+    assert!(min_reader_version(&fixture.state) == ClusterVersion::V0_2, "no routing state remains");
 }
 
 #[test]
 fn rollback_cannot_reclaim_port_80() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.update(WEB, |spec| spec.task.host_ports = std::mem::take(&mut spec.ports)).unwrap();
     fixture.update_routes(routing(&["example.com"]), |spec| spec.task.host_ports.clear()).unwrap();
     assert!(matches!(fixture.roll_back(), Err(ApplyError::PortServesRoutes { port: 80, .. })));
@@ -170,17 +173,17 @@ fn routed_task_is_withdrawn_before_it_stops() {
     fixture.start_task(1, 1, 1);
     assert!(fixture.bumped_endpoints());
     assert!(fixture.set_desired(1, DesiredState::Shutdown));
-    assert_eq!(fixture.task(1).withdrawn, fixture.index);
+    assert_eq!(fixture.task(1).withdrawn_index, fixture.index);
 }
 
 #[test]
 fn routes_survive_a_round_trip() {
     let mut fixture = ApplyFixture::with_route();
     fixture
-        .apply(write_command(create_api(), Vec::new(), routing(&["*.example.com/api"])))
+        .apply(write_command(api_service_change(), Vec::new(), routing(&["*.example.com/api"])))
         .unwrap();
     let decoded: State = round_trip(&fixture.state);
-    assert_eq!((oldest_reader(&decoded), &decoded), (ClusterVersion::V0_3, &fixture.state));
+    assert_eq!((min_reader_version(&decoded), &decoded), (ClusterVersion::V0_3, &fixture.state));
 }
 
 #[test]
@@ -192,10 +195,12 @@ fn queued_routes_are_applied_with_their_service() {
         is_required: true,
         since: 0,
     };
-    fixture.apply(write_command(create_api(), vec![on_web], routing(&["example.com"]))).unwrap();
+    fixture
+        .apply(write_command(api_service_change(), vec![on_web], routing(&["example.com"])))
+        .unwrap();
     let version = fixture.index;
     fixture.update_routes(routing(&[]), |_| {}).unwrap();
-    assert!(fixture.plan_step(PlanStep::MakeQueued { service: "api".into(), version }));
+    assert!(fixture.apply_step(PlanStep::MakeQueued { service: "api".into(), version }));
     assert_eq!(fixture.routes(), ["example.com api"]);
     assert_eq!(fixture.state.queued_routing("api"), None);
 }
@@ -213,7 +218,9 @@ fn host_pause_survives_route_move_but_not_service_removal() {
     assert!(fixture.bumped_endpoints());
     fixture.update_routes(routing(&[]), |_| {}).unwrap();
     fixture.remove(WEB);
-    fixture.apply(write_command(create_api(), Vec::new(), routing(&["example.com"]))).unwrap();
+    fixture
+        .apply(write_command(api_service_change(), Vec::new(), routing(&["example.com"])))
+        .unwrap();
     assert_eq!(fixture.state.paused_hosts().len(), 1);
     fixture.remove(API);
     assert!(fixture.state.paused_hosts().is_empty());

@@ -6,7 +6,7 @@ use crate::monitoring::MonitoringChange;
 use crate::scrape::{GRACE_MAX_MS, MANAGER_PORT, MetricsCa, PREVIOUS_TOKENS_MAX, ScrapingChange};
 use crate::{ManagerMember, NodeId};
 
-fn change(
+fn apply_change(
     fixture: &mut ApplyFixture,
     at_ms: u64,
     change: ScrapingChange,
@@ -36,22 +36,22 @@ fn expiry_times(fixture: &ApplyFixture) -> Vec<u64> {
 fn token_rotation_requires_the_current_token() {
     let mut fixture = ApplyFixture::default();
     assert!(matches!(
-        change(&mut fixture, 1, first_token("abc".into())),
+        apply_change(&mut fixture, 1, first_token("abc".into())),
         Err(ApplyError::Invalid(_))
     ));
-    assert!(matches!(change(&mut fixture, 1, next_token(2, 0)), Err(ApplyError::NotNow(_))));
+    assert!(matches!(apply_change(&mut fixture, 1, next_token(2, 0)), Err(ApplyError::NotNow(_))));
     for step in [first_token(hash(1)), next_token(2, 100)] {
-        change(&mut fixture, 1, step.clone()).unwrap();
+        apply_change(&mut fixture, 1, step.clone()).unwrap();
         let once = fixture.state.monitoring().clone();
-        change(&mut fixture, 2, step).unwrap();
+        apply_change(&mut fixture, 2, step).unwrap();
         assert_eq!(*fixture.state.monitoring(), once, "a repeat changes nothing");
     }
     for late in [first_token(hash(9)), next_token(9, 0)] {
-        assert!(matches!(change(&mut fixture, 3, late), Err(ApplyError::NotNow(_))));
+        assert!(matches!(apply_change(&mut fixture, 3, late), Err(ApplyError::NotNow(_))));
     }
     let access = fixture.state.monitoring().scraping.access.as_ref().unwrap();
     assert_eq!((&access.token.sha256, &access.ca.certificate), (&hash(2), &hash(1)));
-    change(&mut fixture, 4, ScrapingChange::Revoke).unwrap();
+    apply_change(&mut fixture, 4, ScrapingChange::Revoke).unwrap();
     let scraping = &fixture.state.monitoring().scraping;
     assert_eq!((&scraping.access, scraping.version), (&None, fixture.index));
 }
@@ -59,21 +59,21 @@ fn token_rotation_requires_the_current_token() {
 #[test]
 fn previous_tokens_keep_their_grace_period_until_shortened() {
     let mut fixture = ApplyFixture::default();
-    change(&mut fixture, 0, first_token(hash(1))).unwrap();
-    change(&mut fixture, 10, next_token(2, 100)).unwrap();
-    change(&mut fixture, 20, next_token(3, 100)).unwrap();
+    apply_change(&mut fixture, 0, first_token(hash(1))).unwrap();
+    apply_change(&mut fixture, 10, next_token(2, 100)).unwrap();
+    apply_change(&mut fixture, 20, next_token(3, 100)).unwrap();
     assert_eq!(expiry_times(&fixture), [110, 120]);
-    change(&mut fixture, 30, ScrapingChange::ShortenGrace { grace_ms: 85 }).unwrap();
+    apply_change(&mut fixture, 30, ScrapingChange::ShortenGrace { grace_ms: 85 }).unwrap();
     assert_eq!(expiry_times(&fixture), [110, 115]);
-    assert!(change(&mut fixture, 30, next_token(4, GRACE_MAX_MS + 1)).is_err());
+    assert!(apply_change(&mut fixture, 30, next_token(4, GRACE_MAX_MS + 1)).is_err());
     for number in 4..=PREVIOUS_TOKENS_MAX + 1 {
-        change(&mut fixture, 40, next_token(number, 100)).unwrap();
+        apply_change(&mut fixture, 40, next_token(number, 100)).unwrap();
     }
     assert!(
-        change(&mut fixture, 40, next_token(PREVIOUS_TOKENS_MAX + 2, 100)).is_err(),
+        apply_change(&mut fixture, 40, next_token(PREVIOUS_TOKENS_MAX + 2, 100)).is_err(),
         "no token is evicted"
     );
-    change(&mut fixture, 40, next_token(PREVIOUS_TOKENS_MAX + 2, 0)).unwrap();
+    apply_change(&mut fixture, 40, next_token(PREVIOUS_TOKENS_MAX + 2, 0)).unwrap();
     assert!(expiry_times(&fixture).is_empty());
 }
 
@@ -82,12 +82,12 @@ fn only_non_default_manager_ports_are_stored() {
     let mut fixture = ApplyFixture::default();
     fixture.apply(bootstrap_command()).unwrap();
     let port = |port| ScrapingChange::ManagerPort { manager: NodeId(9), port };
-    assert!(matches!(change(&mut fixture, 1, port(1)), Err(ApplyError::NotFound { .. })));
+    assert!(matches!(apply_change(&mut fixture, 1, port(1)), Err(ApplyError::NotFound { .. })));
     let manager =
         ManagerMember { name: "m9".into(), address: "10.0.0.9:7100".into(), joined_at_ms: 1 };
     fixture.apply(Command::PutManager { id: NodeId(9), manager }).unwrap();
-    change(&mut fixture, 1, port(7205)).unwrap();
+    apply_change(&mut fixture, 1, port(7205)).unwrap();
     assert_eq!(fixture.state.monitoring().scraping.manager_port(NodeId(9)), 7205);
-    change(&mut fixture, 1, port(MANAGER_PORT)).unwrap();
+    apply_change(&mut fixture, 1, port(MANAGER_PORT)).unwrap();
     assert_eq!(fixture.state.monitoring().scraping, Default::default());
 }

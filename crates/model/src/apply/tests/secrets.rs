@@ -8,11 +8,11 @@ use crate::secrets::template::{TemplateContext, render};
 use crate::secrets::{FileContent, FileKind, FileReference};
 use crate::spec::{ServiceMode, ServiceSpec};
 use crate::task::DesiredState;
-use crate::testing::oldest_reader;
+use crate::testing::min_reader_version;
 
 const NAME: &str = "password";
 
-fn create(fixture: &mut ApplyFixture, text: &str) -> Result<ApplyReply, ApplyError> {
+fn create_secret(fixture: &mut ApplyFixture, text: &str) -> Result<ApplyReply, ApplyError> {
     create_file(fixture, FileKind::Secret, NAME, text)
 }
 
@@ -32,13 +32,17 @@ fn create_file(
     })
 }
 
-fn update(fixture: &mut ApplyFixture, text: &str, roll: bool) -> Result<ApplyReply, ApplyError> {
+fn update_secret(
+    fixture: &mut ApplyFixture,
+    text: &str,
+    roll: bool,
+) -> Result<ApplyReply, ApplyError> {
     let content = FileContent::new(text.into());
     let (kind, name) = (FileKind::Secret, NAME.into());
     fixture.apply(Command::UpdateFile { kind, name, content, roll, at_ms: 2 })
 }
 
-fn remove(fixture: &mut ApplyFixture) -> Result<ApplyReply, ApplyError> {
+fn remove_secret(fixture: &mut ApplyFixture) -> Result<ApplyReply, ApplyError> {
     fixture.apply(Command::RemoveFile { kind: FileKind::Secret, name: NAME.into() })
 }
 
@@ -76,23 +80,23 @@ fn roll_back(fixture: &mut ApplyFixture, id: ServiceId) -> Result<ApplyReply, Ap
 
 #[test]
 fn new_version_creates_revision_and_rollback_restores_content() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let refusal = fixture.update(WEB, use_version(0)).expect_err("the secret does not exist yet");
     assert!(matches!(refusal, ApplyError::NotFound { .. }));
-    create(&mut fixture, "one").expect("created");
-    assert!(matches!(create(&mut fixture, "x"), Err(ApplyError::NameTaken { .. })));
+    create_secret(&mut fixture, "one").expect("created");
+    assert!(matches!(create_secret(&mut fixture, "x"), Err(ApplyError::NameTaken { .. })));
     fixture.update(WEB, use_version(0)).expect("updated");
     let revision = |fixture: &ApplyFixture| fixture.state.service(WEB).expect("known").revision;
     let before = revision(&fixture);
-    update(&mut fixture, "two", true).expect("updated");
+    update_secret(&mut fixture, "two", true).expect("updated");
     assert_eq!((content(&fixture, WEB).as_str(), revision(&fixture)), ("two", before + 1));
-    update(&mut fixture, "two", true).expect("the same bytes");
+    update_secret(&mut fixture, "two", true).expect("the same bytes");
     assert_eq!(revision(&fixture), before + 1, "identical content creates no revision");
     roll_back(&mut fixture, WEB).expect("rolled back");
     assert_eq!(content(&fixture, WEB), "one");
     fixture.update(WEB, |spec| spec.task.container.image = "b".into()).expect("updated");
     assert_eq!(content(&fixture, WEB), "one", "an unrelated update keeps the version");
-    update(&mut fixture, "three", false).expect("updated");
+    update_secret(&mut fixture, "three", false).expect("updated");
     assert_eq!(content(&fixture, WEB), "one", "services are not updated without `roll`");
     fixture.update(WEB, use_version(0)).expect("updated");
     assert_eq!(content(&fixture, WEB), "three");
@@ -100,21 +104,21 @@ fn new_version_creates_revision_and_rollback_restores_content() {
 
 #[test]
 fn writable_secret_requires_version_0_4() {
-    let mut fixture = ApplyFixture::web();
-    create(&mut fixture, "one").expect("created");
+    let mut fixture = ApplyFixture::with_web_service();
+    create_secret(&mut fixture, "one").expect("created");
     let mut keys = spec("keys", &[]);
     use_version(0)(&mut keys);
     keys.task.container.options.files[0].writable = true;
     let command = Command::create_service(ServiceId(201), keys.into(), 3);
     assert_eq!(command.min_version(), ClusterVersion::V0_4);
     fixture.apply(command).expect("created");
-    assert_eq!(oldest_reader(&fixture.state), ClusterVersion::V0_4);
+    assert_eq!(min_reader_version(&fixture.state), ClusterVersion::V0_4);
 }
 
 #[test]
 fn pinned_services_and_jobs_keep_their_version() {
-    let mut fixture = ApplyFixture::web();
-    create(&mut fixture, "one").expect("created");
+    let mut fixture = ApplyFixture::with_web_service();
+    create_secret(&mut fixture, "one").expect("created");
     let (pinned, job) = (ServiceId(201), ServiceId(202));
     let mut service_spec = spec("pinned", &[]);
     use_version(1)(&mut service_spec);
@@ -123,7 +127,7 @@ fn pinned_services_and_jobs_keep_their_version() {
     use_version(0)(&mut service_spec);
     service_spec.mode = ServiceMode::ReplicatedJob { completions: 1, max_concurrent: 0 };
     fixture.create(job, service_spec).expect("created");
-    update(&mut fixture, "two", true).expect("updated");
+    update_secret(&mut fixture, "two", true).expect("updated");
     for service in [pinned, job] {
         assert_eq!(content(&fixture, service), "one");
     }
@@ -132,29 +136,29 @@ fn pinned_services_and_jobs_keep_their_version() {
 
 #[test]
 fn used_secret_is_protected_and_recreated_secret_is_distinct() {
-    let mut fixture = ApplyFixture::web();
-    create(&mut fixture, "one").expect("created");
+    let mut fixture = ApplyFixture::with_web_service();
+    create_secret(&mut fixture, "one").expect("created");
     fixture.update(WEB, use_version(0)).expect("updated");
-    let refusal = remove(&mut fixture).expect_err("the secret is in use").to_string();
+    let refusal = remove_secret(&mut fixture).expect_err("the secret is in use").to_string();
     assert!(refusal.contains("secret `password` is used by web"), "{refusal}");
     fixture.update(WEB, |spec| spec.task.container.options.files.clear()).expect("updated");
-    remove(&mut fixture).expect("the secret is unused");
-    assert!(remove(&mut fixture).is_err());
-    create(&mut fixture, "other").expect("created");
+    remove_secret(&mut fixture).expect("the secret is unused");
+    assert!(remove_secret(&mut fixture).is_err());
+    create_secret(&mut fixture, "other").expect("created");
     let refusal = roll_back(&mut fixture, WEB).expect_err("the secret was removed").to_string();
     assert!(refusal.contains("used secret `password@1`, which was removed"), "{refusal}");
 }
 
 #[test]
 fn template_may_reference_only_its_services_inputs() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let refusal =
         create_file(&mut fixture, FileKind::Config, "conf", "{{if}}").expect_err("no conditionals");
     assert!(refusal.to_string().contains("line 1"), "{refusal}");
     let text =
         "slot={{.Task.Slot}} zone={{.Node.Labels.zone}} pw={{secret \"password\"}} {{env \"A\"}}";
     create_file(&mut fixture, FileKind::Config, "conf", text).expect("created");
-    create(&mut fixture, "one").expect("created");
+    create_secret(&mut fixture, "one").expect("created");
     let configure = |secret: bool, env: bool| {
         move |spec: &mut ServiceSpec| {
             use_version(0)(spec);
@@ -175,7 +179,7 @@ fn template_may_reference_only_its_services_inputs() {
     let revision = fixture.state.service(WEB).expect("known").revision;
     let tasks = vec![new_task(7, DesiredState::Running)];
     let create = PlanStep::CreateTasks { service: WEB, revision, base: TaskId(1), tasks };
-    assert!(fixture.plan_step(create));
+    assert!(fixture.apply_step(create));
     let state = &fixture.state;
     let (service, task) = (state.service(WEB).expect("known"), fixture.task(1));
     let node = state.node(NodeId(1)).expect("known");
@@ -187,29 +191,29 @@ fn template_may_reference_only_its_services_inputs() {
 
 #[test]
 fn unreferenced_versions_are_pruned() {
-    let mut fixture = ApplyFixture::web();
-    create(&mut fixture, "0").expect("created");
+    let mut fixture = ApplyFixture::with_web_service();
+    create_secret(&mut fixture, "0").expect("created");
     for number in 1..9 {
-        update(&mut fixture, &number.to_string(), true).expect("updated");
+        update_secret(&mut fixture, &number.to_string(), true).expect("updated");
     }
     let versions = fixture.state.file(FileKind::Secret, NAME).expect("known").contents.len();
     assert_eq!(versions, 1, "only the newest version is kept");
     let long = "x".repeat(FileKind::Secret.bytes_max() + 1);
     for text in ["", &long] {
-        assert!(matches!(update(&mut fixture, text, true), Err(ApplyError::Invalid(_))));
+        assert!(matches!(update_secret(&mut fixture, text, true), Err(ApplyError::Invalid(_))));
     }
 }
 
 #[test]
 fn label_change_creates_no_version() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let label = |fixture: &mut ApplyFixture, key: &str| {
         let (kind, name, labels) =
             (FileKind::Secret, NAME.into(), [(key.into(), "a".into())].into());
         fixture.apply(Command::LabelFile { kind, name, labels, at_ms: 2 })
     };
     assert!(matches!(label(&mut fixture, "team"), Err(ApplyError::NotFound { .. })));
-    create(&mut fixture, "one").unwrap();
+    create_secret(&mut fixture, "one").unwrap();
     label(&mut fixture, "team").unwrap();
     assert!(matches!(label(&mut fixture, "a b"), Err(ApplyError::Invalid(_))));
     let file = fixture.state.file(FileKind::Secret, NAME).unwrap();
@@ -223,12 +227,12 @@ fn label_change_creates_no_version() {
 #[test]
 fn version_indexes_match_a_full_scan() {
     for sequence in 0..4_u32.pow(4) {
-        let mut fixture = ApplyFixture::web();
-        create(&mut fixture, "first").expect("created");
+        let mut fixture = ApplyFixture::with_web_service();
+        create_secret(&mut fixture, "first").expect("created");
         for step in 0..4 {
             match sequence / 4_u32.pow(step) % 4 {
-                0 => drop(update(&mut fixture, &format!("rolled {step}"), true)),
-                1 => drop(update(&mut fixture, &format!("stored {step}"), false)),
+                0 => drop(update_secret(&mut fixture, &format!("rolled {step}"), true)),
+                1 => drop(update_secret(&mut fixture, &format!("stored {step}"), false)),
                 2 if fixture.state.service(WEB).is_some() => {
                     drop(fixture.update(WEB, use_version(0)))
                 }

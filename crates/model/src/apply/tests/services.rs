@@ -19,7 +19,7 @@ fn remove(fixture: &mut ApplyFixture, id: ServiceId) -> Result<ApplyReply, Apply
 
 #[test]
 fn names_ids_and_ports_are_unique() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let taken = ApplyError::NameTaken { kind: "service".into(), name: "web".into() };
     assert_eq!(fixture.create(OTHER, spec("web", &[])), Err(taken));
     let taken = ApplyError::IdTaken(WEB.to_string());
@@ -34,7 +34,7 @@ fn names_ids_and_ports_are_unique() {
 
 #[test]
 fn dynamic_ports_are_allocated_and_stable() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.create(OTHER, spec("other", &[(0, 90), (30_000, 91), (0, 92)])).expect("created");
     let ports = |fixture: &ApplyFixture| {
         let service = fixture.state.service(OTHER).expect("known");
@@ -48,7 +48,7 @@ fn dynamic_ports_are_allocated_and_stable() {
 
 #[test]
 fn each_protocol_has_its_own_ports() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let udp =
         |number| PortSpec { protocol: TransportProtocol::Udp, ..PortSpec::new(number, number) };
     let dns = |name: &str, ports: &[PortSpec]| {
@@ -61,7 +61,7 @@ fn each_protocol_has_its_own_ports() {
     let taken = ApplyError::PortTaken { port: 53, service: "dns".into() };
     assert_eq!(fixture.create(ServiceId(3), dns("more", &[udp(53)])), Err(taken));
     assert_eq!(fixture.state.port_owner(80), Some(WEB));
-    assert_eq!(fixture.state.port_owner(udp(80).port()), Some(OTHER));
+    assert_eq!(fixture.state.port_owner(udp(80).node_port()), Some(OTHER));
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn exhausted_dynamic_ports_return_an_error() {
 
 #[test]
 fn update_requires_current_version_and_same_name() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let read = fixture.state.service(WEB).expect("known").version;
     fixture
         .update(WEB, |spec| spec.mode = ServiceMode::Replicated { replicas: 5 })
@@ -98,7 +98,7 @@ fn update_requires_current_version_and_same_name() {
 
 #[test]
 fn task_change_creates_revision_and_prunes_unused_revisions() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
     for count in 1..=20 {
         fixture.update(WEB, |spec| spec.task.force_update = count).expect("updated");
@@ -108,12 +108,12 @@ fn task_change_creates_revision_and_prunes_unused_revisions() {
     assert!(service.revisions.contains_key(&1), "a task still uses the revision");
     assert!(service.revisions.contains_key(&21));
     assert!(service.revisions.len() <= REVISIONS_KEPT);
-    assert_eq!(fixture.state.usage(NodeId(1)).reserved.memory_bytes, 64 << 20);
+    assert_eq!(fixture.state.node_usage(NodeId(1)).reserved.memory_bytes, 64 << 20);
 }
 
 #[test]
 fn removed_service_frees_name_and_port_before_tasks_stop() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
     fixture.add_task(11, new_task(2, DesiredState::Running));
     remove(&mut fixture, WEB).expect("removed");
@@ -127,7 +127,7 @@ fn removed_service_frees_name_and_port_before_tasks_stop() {
     let missing = ApplyError::NotFound { kind: "service".into(), id: WEB.to_string() };
     assert_eq!(remove(&mut fixture, WEB), Err(missing.clone()));
     fixture.create(OTHER, spec("web", &[(80, 80)])).expect("name and port are free");
-    assert!(fixture.report(1, 10, ObservedState::Shutdown));
+    assert!(fixture.report_state(1, 10, ObservedState::Shutdown));
     assert!(fixture.state.service(WEB).is_none());
     assert_eq!(fixture.state.service_named("web"), Some(OTHER));
     assert_eq!(fixture.state.port_owner(80), Some(OTHER));
@@ -136,16 +136,16 @@ fn removed_service_frees_name_and_port_before_tasks_stop() {
 
 #[test]
 fn removed_service_is_deleted_when_its_last_task_is_lost() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
     remove(&mut fixture, WEB).expect("removed");
-    assert!(fixture.node_down(1));
+    assert!(fixture.fail_node(1));
     assert!(fixture.state.service(WEB).is_none());
 }
 
 #[test]
 fn endpoints_and_their_version_track_running_tasks() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     let version = fixture.state.endpoints_version();
     fixture.start_task(10, 1, 1);
     assert_eq!(fixture.state.endpoints_version(), fixture.index);
@@ -177,7 +177,7 @@ fn replace(
 
 #[test]
 fn service_replacement_is_atomic() {
-    let mut fixture = ApplyFixture::web();
+    let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(1, 1, 1);
     let version = fixture.state.service(WEB).expect("known").version;
     let global = ServiceSpec { mode: ServiceMode::Global, ..spec("web", &[(80, 8080)]) };
@@ -196,7 +196,7 @@ fn service_replacement_is_atomic() {
     assert_eq!(fixture.state.service_named("web"), Some(OTHER));
     assert_eq!(fixture.state.port_owner(80), Some(OTHER));
     assert_eq!(fixture.task(1).desired, DesiredState::Remove);
-    assert!(fixture.report(1, 1, ObservedState::Shutdown));
+    assert!(fixture.report_state(1, 1, ObservedState::Shutdown));
     assert!(fixture.state.service(WEB).is_none());
 
     // A repeated request finds that the old service no longer exists.

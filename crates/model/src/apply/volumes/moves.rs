@@ -90,7 +90,7 @@ impl ApplyContext<'_> {
         ticket: u64,
         at_ms: u64,
     ) {
-        self.change_part(name, part, at_ms, |volume, stored| {
+        self.edit_part_and_prune(name, part, at_ms, |volume, stored| {
             // A second copy on the destination is reused, because it lacks only the latest writes.
             let second = stored.second.as_ref().filter(|second| second.node == to);
             let epoch = second.map_or_else(|| volume.next_epoch(), |second| second.epoch);
@@ -118,7 +118,7 @@ impl ApplyContext<'_> {
         at_ms: u64,
     ) {
         if self.existing_part(name, part).is_ok_and(|(_, stored)| stored.transfer.is_some()) {
-            self.change_part(name, part, at_ms, |_, stored| {
+            self.edit_part_and_prune(name, part, at_ms, |_, stored| {
                 let Some(PartTransfer { to, .. }) = stored.transfer.take() else { return };
                 stored.trouble = reason.map(|message| TransferFailure { to, at_ms, message });
             });
@@ -155,7 +155,8 @@ impl ApplyContext<'_> {
             return self.abort_transfer(&name, part, Some(error.clone()), at_ms);
         }
         if !(copy_report.last && transfer.closed) || is_still_attached {
-            // Only the user knows when the writers of a live import have stopped.
+            // A *live* import copies a directory that is still in use. Only the user knows when its writers have
+            // stopped, so the import waits for the user to finish it.
             let is_live = transfer.source.is_some() && !transfer.closed;
             self.edit_part(&name, part, |stored| {
                 stored.transfer =
@@ -168,7 +169,7 @@ impl ApplyContext<'_> {
         if node != transfer.to {
             self.record_event(Event { node: name_of(node), ..event });
         }
-        self.change_part(&name, part, at_ms, |volume, stored| {
+        self.edit_part_and_prune(&name, part, at_ms, |volume, stored| {
             complete_transfer(volume, stored, &transfer, at_ms)
         });
     }

@@ -17,7 +17,7 @@ impl ApplyContext<'_> {
             return;
         }
         let Some(task) = self.state.task(id) else { return };
-        let (service, owner) = (task.service, self.state.data_owner(task.service));
+        let (service, owner) = (task.service, self.state.data_owner_service(task.service));
         let owner = owner.map(|service| service.spec.name.clone()).unwrap_or_default();
         let stored = self.state.service(service);
         let spec = stored.and_then(|service| service.task_spec(task.revision));
@@ -27,7 +27,8 @@ impl ApplyContext<'_> {
         let parts = spec.into_iter().flat_map(|spec| spec.volumes()).filter_map(|name| {
             let volume = self.state.volume(name)?;
             let part = self.state.part_to_attach(volume, task)?;
-            // The previous owner may return, so a job or a read-only user does not take over the ownership.
+            // The service that owns the volume may use it again later, so a job or a read-only mount does not take over
+            // the ownership.
             let may_own = volume.owner.is_empty() || !is_temporary_user(name);
             Some((name.to_owned(), part, may_own && self.state.is_volume_owner(name, service)))
         });
@@ -118,14 +119,15 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Returns the names of the parts whose only copy is on this node. Per-node caches are not counted.
+    /// Returns the names of the parts whose only copy is on this node. Parts of `per=node` volumes count as caches, and
+    /// are left out.
     pub(in crate::apply) fn sole_copies_on(&self, node: NodeId) -> Vec<String> {
         let parts = self.state.parts_depending_on(node).take(MAX_LISTED_NAMES);
         parts.map(|(volume, part, _)| format!("{volume}/{part}")).collect()
     }
 
     /// Updates all parts that had data on a removed node.
-    pub(in crate::apply) fn forget_parts_on(&mut self, node: NodeId, at_ms: u64) {
+    pub(in crate::apply) fn detach_node_from_parts(&mut self, node: NodeId, at_ms: u64) {
         let affected: Vec<(String, PartName, bool)> = self
             .state
             .volumes()
@@ -147,11 +149,13 @@ impl ApplyContext<'_> {
         }
         if self.state.has_had_protection() {
             let parts = self.state.volumes().flat_map(|(name, volume)| {
-                let involved = volume.parts.iter().filter(|(_, stored)| stored.involves(node));
+                let involved = volume.parts.iter().filter(|(_, stored)| stored.involves_node(node));
                 involved.map(move |(part, _)| (name.to_owned(), *part))
             });
             for (name, part) in parts.collect::<Vec<_>>() {
-                self.change_part(&name, part, at_ms, |_, stored| stored.forget_node(node, at_ms));
+                self.edit_part_and_prune(&name, part, at_ms, |_, stored| {
+                    stored.drop_copies_on_node(node, at_ms)
+                });
             }
         }
         let discards = self.state.discards().filter(|(owner, _)| *owner == node);
@@ -207,7 +211,8 @@ fn may_have_written(task: &Task, before: ObservedState) -> bool {
 }
 
 impl State {
-    /// Returns the parts that block the removal of a node: it is their home, or it has a copy while their home is down.
+    /// Returns the parts that block the removal of a node: the node is the part's home, or it has a copy of a part
+    /// whose home is down.
     pub fn parts_depending_on(
         &self,
         node: NodeId,

@@ -24,8 +24,8 @@ impl ApplyContext<'_> {
         if current.spec.options != spec.options {
             return immutable("options");
         }
-        let converts = spec.protection.needs_btrfs();
-        let adds_size = current.spec.size_bytes == 0 && spec.size_bytes > 0 && !converts;
+        let needs_btrfs = spec.protection.needs_btrfs();
+        let adds_size = current.spec.size_bytes == 0 && spec.size_bytes > 0 && !needs_btrfs;
         if spec.size_bytes < current.spec.size_bytes || adds_size && !current.parts.is_empty() {
             let problem =
                 "volumes with a size grow, and never shrink; those without have none".to_owned();
@@ -34,7 +34,7 @@ impl ApplyContext<'_> {
         if current.spec.per != spec.per && !current.parts.is_empty() {
             return immutable("per");
         }
-        if converts {
+        if needs_btrfs {
             self.check_conversion(current, spec.size_bytes)?;
         }
         if let Some(node) = self.node_too_full_to_grow(current, spec.size_bytes) {
@@ -45,15 +45,16 @@ impl ApplyContext<'_> {
             );
             return Err(ApplyError::Invalid(ValidationError { field: "size".to_owned(), problem }));
         }
-        if !spec.protection.is_none() {
+        if !spec.protection.is_unprotected() {
             self.state.mark_protection_used();
         }
         self.state.edit_volume(name, |volume| {
-            // A directory-backed part stays a directory until it is converted, although its volume now has a size.
-            if converts {
+            // A part without an explicit storage type (`form`) derives it from the volume's spec. The type is pinned
+            // before the spec changes, so that a directory-backed part stays a directory until it is converted.
+            if needs_btrfs {
                 let before = &volume.spec;
                 let with_explicit_form = |(name, part): (&PartName, &Part)| {
-                    (*name, Part { form: Some(before.form(part.form)), ..part.clone() })
+                    (*name, Part { form: Some(before.resolve_storage(part.form)), ..part.clone() })
                 };
                 volume.parts = volume.parts.iter().map(with_explicit_form).collect();
             }
@@ -127,7 +128,7 @@ impl ApplyContext<'_> {
             let node = self.state.node(home)?;
             let capacity = node.description.worker.volume_capacity_bytes?;
             let required =
-                self.state.volume_bytes(home).saturating_add(growth.saturating_mul(count));
+                self.state.reserved_volume_bytes(home).saturating_add(growth.saturating_mul(count));
             (required > u128::from(capacity)).then_some(node)
         };
         parts.into_iter().find_map(if_too_full)

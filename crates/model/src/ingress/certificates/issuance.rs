@@ -12,15 +12,17 @@ use crate::cluster::Secret;
 pub struct IssuanceState {
     /// Log index of the last change, or 0 if nothing is stored for the host.
     pub version: u64,
-    /// The last issued certificate, or a removed upload that serves until the next one is issued.
+    /// The last issued certificate. If a user has removed an uploaded certificate, that certificate is kept here and
+    /// served until a new one is issued.
     pub certificate: Option<Arc<TlsCertificate>>,
     pub obtained_ms: u64,
     /// Start and end of the renewal window that the CA suggests (RFC 9773).
     pub window_ms: Option<(u64, u64)>,
     /// Whether a user has reported the certificate's key as compromised.
     pub needs_new_key: bool,
-    /// Whether a user has requested one order regardless of the DNS check.
+    /// Whether a user has requested that the next order be placed even if the DNS check fails.
     pub is_forced: bool,
+    /// The problem that the DNS check found, if any. The check verifies that the host name leads to the workers.
     pub dns: Option<DnsProblem>,
     pub order: Option<AcmeOrder>,
     pub failure: Option<FailedOrder>,
@@ -75,7 +77,7 @@ pub enum IssuanceStep {
     LookedUp(Option<DnsProblem>),
     Ordered(AcmeOrder),
     Challenged(AcmeChallenge),
-    /// An attempt failed. `keeps_order` keeps an order that may still succeed for the next attempt.
+    /// An attempt failed. If `keeps_order` is set, the order may still succeed, so the next attempt reuses it.
     Failed {
         failure: FailedOrder,
         keeps_order: bool,

@@ -47,50 +47,52 @@ fn unshared_pages<'a, E: TableEntry>(
 ) -> (Vec<&'a [E]>, Vec<&'a [E]>) {
     let (mut old, mut new) = (TreeTraversal::new(old), TreeTraversal::new(new));
     loop {
-        match (old.nodes.last(), new.nodes.last()) {
+        match (old.unvisited.last(), new.unvisited.last()) {
             (None, None) => return (old.pages, new.pages),
             (Some(_), None) => old.descend(),
             (None, Some(_)) => new.descend(),
             (Some(old_node), Some(new_node)) if Arc::ptr_eq(old_node, new_node) => {
-                old.nodes.pop();
-                new.nodes.pop();
+                old.unvisited.pop();
+                new.unvisited.pop();
             }
             // Nodes with different first keys cannot be shared, but their children can, so descend into the earlier
             // node.
-            (Some(old_node), Some(new_node)) => match old_node.first().cmp(&new_node.first()) {
-                Ordering::Less => old.descend(),
-                Ordering::Greater => new.descend(),
-                Ordering::Equal => {
-                    let is_internal =
-                        [old_node, new_node].map(|node| matches!(***node, TreeNode::Internal(_)));
-                    if is_internal[0] || !is_internal[1] {
-                        old.descend();
-                    }
-                    if is_internal[1] || !is_internal[0] {
-                        new.descend();
+            (Some(old_node), Some(new_node)) => {
+                match old_node.first_key().cmp(&new_node.first_key()) {
+                    Ordering::Less => old.descend(),
+                    Ordering::Greater => new.descend(),
+                    Ordering::Equal => {
+                        let is_internal = [old_node, new_node]
+                            .map(|node| matches!(***node, TreeNode::Internal(_)));
+                        if is_internal[0] || !is_internal[1] {
+                            old.descend();
+                        }
+                        if is_internal[1] || !is_internal[0] {
+                            new.descend();
+                        }
                     }
                 }
-            },
+            }
         }
     }
 }
 
 /// The state of a depth-first traversal: a stack of unvisited nodes, and the pages collected so far.
 struct TreeTraversal<'a, E: TableEntry> {
-    nodes: Vec<&'a Arc<TreeNode<E>>>,
+    unvisited: Vec<&'a Arc<TreeNode<E>>>,
     pages: Vec<&'a [E]>,
 }
 
 impl<'a, E: TableEntry> TreeTraversal<'a, E> {
     fn new(root: &'a Arc<TreeNode<E>>) -> Self {
-        Self { nodes: vec![root], pages: Vec::new() }
+        Self { unvisited: vec![root], pages: Vec::new() }
     }
 
     fn descend(&mut self) {
-        match self.nodes.pop().map(Arc::as_ref) {
+        match self.unvisited.pop().map(Arc::as_ref) {
             Some(TreeNode::Page(page)) => self.pages.push(page),
             Some(TreeNode::Internal(branches)) => {
-                self.nodes.extend(branches.iter().rev().map(|branch| &branch.node));
+                self.unvisited.extend(branches.iter().rev().map(|branch| &branch.node));
             }
             None => {}
         }

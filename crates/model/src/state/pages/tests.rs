@@ -61,9 +61,13 @@ fn check_invariants(node: &TreeNode<TestEntry>, is_root: bool) -> usize {
         }
         TreeNode::Internal(branches) => {
             assert!(branches.capacity() <= FANOUT, "capacity is {}", branches.capacity());
-            assert!(branches.is_sorted_by_key(|branch| branch.first));
+            assert!(branches.is_sorted_by_key(|branch| branch.first_key));
             let heights = branches.iter().map(|branch| {
-                assert_eq!(branch.node.first(), Some(branch.first), "wrong first key of a branch");
+                assert_eq!(
+                    branch.node.first_key(),
+                    Some(branch.first_key),
+                    "wrong first key of a branch"
+                );
                 check_invariants(&branch.node, false)
             });
             let heights: BTreeSet<usize> = heights.collect();

@@ -45,10 +45,10 @@ fn invalid_hosts_are_rejected_with_advice() {
 #[test]
 fn paths_must_be_plain_segments() {
     for good in ["/", "/api", "/.well-known/matrix", "/@me/a.b"] {
-        assert_eq!(path(good), Ok(()), "{good}");
+        assert_eq!(check_path(good), Ok(()), "{good}");
     }
     for bad in ["", "api", "/api/", "//a", "/a/../b", "/api/*", "/a%2Fb", "/a?b", "/a;b", "/a b"] {
-        assert!(path(bad).is_err(), "{bad}");
+        assert!(check_path(bad).is_err(), "{bad}");
     }
 }
 
@@ -59,14 +59,16 @@ fn logins_need_htpasswd_format_and_are_not_echoed() {
         "me:$apr1$khNm9wDF$65Yjq2Yx5ZvN4nOEVBZvv.",
         "me:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=",
     ] {
-        assert_eq!(login(good), Ok(()), "{good}");
+        assert_eq!(check_login(good), Ok(()), "{good}");
     }
     // The second value is the result of passing a hash through a shell without quotes.
     for bad in ["me:hunter2", "me:y5hunter2", "hunter2"] {
-        let problem = login(bad).unwrap_err().problem;
+        let problem = check_login(bad).unwrap_err().problem;
         assert!(problem.contains("htpasswd -nB") && !problem.contains("hunter2"), "{problem}");
     }
-    assert!(login(&format!("me:$2y$17${}", "a".repeat(53))).unwrap_err().problem.contains("cost"));
+    assert!(
+        check_login(&format!("me:$2y$17${}", "a".repeat(53))).unwrap_err().problem.contains("cost")
+    );
 }
 
 #[test]

@@ -123,7 +123,7 @@ fn match_field(left: &Value) -> MatchField {
             ("ip", "saddr") => MatchField::SourceAddress,
             ("ip", "protocol") => MatchField::Protocol,
             ("ip" | "tcp" | "udp" | "th" | "ether", _) => MatchField::Unknown,
-            _ => MatchField::OtherProtocol,
+            _ => MatchField::NonIpv4TcpUdpField,
         };
     }
     match (left["meta"]["key"].as_str(), left["ct"]["key"].as_str()) {

@@ -44,7 +44,7 @@ pub enum MatchField {
     /// The type of the destination address, such as `local`.
     DestinationType,
     /// A field that TCP and UDP packets over IPv4 do not have.
-    OtherProtocol,
+    NonIpv4TcpUdpField,
     /// A condition that the simulation cannot evaluate.
     Unknown,
 }
@@ -103,7 +103,7 @@ impl MatchCondition {
             MatchField::SourceAddress => {
                 return self.matches_source(packet).map(|is_match| is_match != self.negated);
             }
-            MatchField::OtherProtocol => return Some(false),
+            MatchField::NonIpv4TcpUdpField => return Some(false),
             MatchField::Unknown => return None,
         };
         Some(is_match != self.negated)

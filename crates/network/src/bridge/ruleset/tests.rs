@@ -15,7 +15,7 @@ fn outbound() -> SimulatedPacket<'static> {
         protocol: PacketProtocol::Tcp,
         port: None,
         is_reply: false,
-        is_optimistic: false,
+        allows_uncertain_accept: false,
     }
 }
 
@@ -26,7 +26,7 @@ fn inbound(port: u16) -> SimulatedPacket<'static> {
         out_device: None,
         source: None,
         port: Some(port),
-        is_optimistic: true,
+        allows_uncertain_accept: true,
         ..outbound()
     }
 }
@@ -35,7 +35,10 @@ fn drop_locations(ruleset: &HostRuleset, packet: &SimulatedPacket<'_>) -> Vec<St
     let drops = ruleset.find_drops(packet).into_iter();
     drops
         .map(|location| {
-            format!("{} {:?} {:?}", location.chain, location.rule, location.dropping_chain)
+            format!(
+                "{} {:?} {:?}",
+                location.base_chain, location.rule_number, location.dropping_chain
+            )
         })
         .collect()
 }

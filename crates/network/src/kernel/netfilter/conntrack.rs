@@ -55,16 +55,17 @@ struct ConntrackEntry<'a> {
 }
 
 /// Deletes the UDP entries for which `is_stale(service, task)` is true, in the namespace of the calling thread.
+/// `service` is the address that the client sent to, and `task` is the address that DNAT selected.
 pub fn delete_udp_flows(
     family: IpFamily,
     is_stale: impl Fn(Ipv4Addr, Ipv4Addr) -> bool,
 ) -> io::Result<()> {
-    let delete = open()?;
+    let delete_socket = open()?;
     for_each_entry(family, |entry| {
         let (service, task) = (*entry.original.to.ip(), *entry.reply.from.ip());
         if entry.protocol == IPPROTO_UDP && is_stale(service, task) {
             send(
-                &delete,
+                &delete_socket,
                 &encode_message(
                     IPCTNL_MSG_CT_DELETE,
                     NLM_F_REQUEST,
@@ -98,7 +99,7 @@ pub fn delete_untranslated_tcp(
     family: IpFamily,
     should_delete: impl Fn(Ipv4Addr, Ipv4Addr) -> bool,
 ) -> io::Result<()> {
-    let delete = open()?;
+    let delete_socket = open()?;
     for_each_entry(family, |entry| {
         let ConntrackEntry { protocol, original, reply, key } = entry;
         let is_untranslated = original.from == reply.to && original.to == reply.from;
@@ -107,7 +108,7 @@ pub fn delete_untranslated_tcp(
             && should_delete(*original.from.ip(), *original.to.ip())
         {
             send(
-                &delete,
+                &delete_socket,
                 &encode_message(IPCTNL_MSG_CT_DELETE, NLM_F_REQUEST, family_header(family), key),
             )?;
         }

@@ -36,7 +36,7 @@ impl Netlink {
         &self,
         index: u32,
     ) -> io::Result<BTreeMap<Ipv4Addr, Vec<u8>>> {
-        let messages = self.neighbours(index).await?;
+        let messages = self.dump_permanent_neighbours(index).await?;
         Ok(messages.iter().filter_map(parse_neighbour).collect())
     }
 
@@ -49,7 +49,7 @@ impl Netlink {
         if addresses.is_empty() {
             return Ok(());
         }
-        for message in self.neighbours(index).await? {
+        for message in self.dump_permanent_neighbours(index).await? {
             if parse_neighbour(&message).is_some_and(|(ip, _)| addresses.contains(&ip)) {
                 let removed = self.handle.neighbours().del(message).execute().await;
                 ignore_errno(removed, libc::ENOENT)?;
@@ -58,7 +58,7 @@ impl Netlink {
         Ok(())
     }
 
-    async fn neighbours(&self, index: u32) -> io::Result<Vec<NeighbourMessage>> {
+    async fn dump_permanent_neighbours(&self, index: u32) -> io::Result<Vec<NeighbourMessage>> {
         let mut request = self.handle.neighbours().get().set_address_family(AddressFamily::Inet);
         request.message_mut().header.ifindex = index;
         let messages = request.execute().try_collect::<Vec<NeighbourMessage>>().await;
@@ -69,8 +69,8 @@ impl Netlink {
         Ok(messages.into_iter().filter(is_permanent).collect())
     }
 
-    /// Returns the IPv4 routes of the main table. Each has its output device if it is an on-link unicast route, and
-    /// `None` otherwise, for example if it uses a gateway.
+    /// Returns all IPv4 routes of the main table. A route is paired with its output device if it is an on-link unicast
+    /// route, and with `None` otherwise, for example if it uses a gateway.
     pub async fn on_link_routes(&self) -> io::Result<Vec<(Ipv4Cidr, Option<u32>)>> {
         let mut filter = RouteMessage::default();
         filter.header.address_family = AddressFamily::Inet;

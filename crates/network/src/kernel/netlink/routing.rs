@@ -33,7 +33,7 @@ pub struct NextHop {
     /// The preferred source address for packets that originate in this namespace.
     pub source: Option<Ipv4Addr>,
     /// The address of the host at the remote end of the tunnel.
-    pub peer: Option<IpAddr>,
+    pub tunnel_peer: Option<IpAddr>,
     /// The local address of the tunnel, or `None` to let the kernel choose.
     pub tunnel_source: Option<IpAddr>,
     pub mtu: Option<u32>,
@@ -46,7 +46,7 @@ pub struct RoutingRule {
     /// If set, the rule matches only packets with this firewall mark.
     pub mark: Option<u32>,
     /// Whether the rule matches only packets that originate in this namespace.
-    pub only_local: bool,
+    pub is_local_origin_only: bool,
     pub table: u8,
 }
 
@@ -192,7 +192,7 @@ impl Netlink {
         self.handle.link().set(device.build()).execute().await.map_err(into_io)
     }
 
-    pub async fn set_down(&self, index: u32) -> io::Result<()> {
+    pub async fn set_link_down(&self, index: u32) -> io::Result<()> {
         let message = LinkUnspec::new_with_index(index).down().build();
         self.handle.link().set(message).execute().await.map_err(into_io)
     }
@@ -216,7 +216,7 @@ impl Netlink {
         ip: Ipv4Addr,
         mac: [u8; 6],
     ) -> io::Result<()> {
-        let request = self.handle.neighbours().add(index, self.family.ip(ip));
+        let request = self.handle.neighbours().add(index, self.family.to_kernel_ip(ip));
         request.link_layer_address(&mac).replace().execute().await.map_err(into_io)
     }
 
@@ -299,7 +299,7 @@ impl Netlink {
             if let Some(mark) = missing.mark {
                 request = request.fw_mark(mark);
             }
-            if missing.only_local {
+            if missing.is_local_origin_only {
                 request = request.input_interface(LOOPBACK);
             }
             ignore_errno(request.execute().await, libc::EEXIST)?;
@@ -317,7 +317,7 @@ const LOOPBACK: &str = "lo";
 const LOOPBACK_INDEX: u32 = 1;
 
 fn route_to(family: IpFamily, table: u8, prefix: Ipv4Cidr) -> RouteMessageBuilder<IpAddr> {
-    let (destination, length) = family.prefix(prefix);
+    let (destination, length) = family.to_kernel_cidr(prefix);
     let mut route = RouteMessageBuilder::<IpAddr>::new().table_id(table.into());
     let message = route.get_mut();
     message.header.address_family = family.address_family();
@@ -340,7 +340,7 @@ fn route_message(
     if hop.gateway.is_some() {
         route = route.onlink();
     }
-    route = match hop.peer {
+    route = match hop.tunnel_peer {
         Some(IpAddr::V4(peer)) => {
             let mut tunnel = vec![
                 RouteIpTunnel::Id(TUNNEL_VNI),
@@ -366,7 +366,7 @@ fn route_message(
         None => route,
     };
     let attributes = &mut route.get_mut().attributes;
-    let address = |address| RouteAddress::from(family.ip(address));
+    let address = |address| RouteAddress::from(family.to_kernel_ip(address));
     attributes.extend(hop.gateway.map(|ip| RouteAttribute::Gateway(address(ip))));
     attributes.extend(hop.source.map(|ip| RouteAttribute::PrefSource(address(ip))));
     attributes.extend(hop.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
@@ -395,7 +395,7 @@ fn parse_route(family: IpFamily, message: &RouteMessage) -> Option<(Ipv4Cidr, Ne
             RouteAttribute::Gateway(ip) => hop.gateway = address(ip),
             RouteAttribute::PrefSource(ip) => hop.source = address(ip),
             RouteAttribute::Encap(encaps) => {
-                hop.peer = encaps.iter().find_map(parse_tunnel_peer);
+                hop.tunnel_peer = encaps.iter().find_map(parse_tunnel_peer);
                 hop.tunnel_source = encaps.iter().find_map(parse_tunnel_source);
             }
             RouteAttribute::Metrics(metrics) => {
@@ -408,7 +408,7 @@ fn parse_route(family: IpFamily, message: &RouteMessage) -> Option<(Ipv4Cidr, Ne
         }
     }
     let length = message.header.destination_prefix_length;
-    Some((family.extract_ipv4_prefix(destination, length)?, hop))
+    Some((family.extract_ipv4_cidr(destination, length)?, hop))
 }
 
 fn parse_tunnel_peer(encap: &RouteLwTunnelEncap) -> Option<IpAddr> {
@@ -431,13 +431,17 @@ fn parse_tunnel_source(encap: &RouteLwTunnelEncap) -> Option<IpAddr> {
 
 /// Parses a policy routing rule. Returns `None` for a kind of rule that this crate never creates.
 fn parse_rule(message: &RuleMessage) -> Option<RoutingRule> {
-    let mut rule =
-        RoutingRule { priority: 0, mark: None, only_local: false, table: message.header.table };
+    let mut rule = RoutingRule {
+        priority: 0,
+        mark: None,
+        is_local_origin_only: false,
+        table: message.header.table,
+    };
     for attribute in &message.attributes {
         match attribute {
             RuleAttribute::Priority(priority) => rule.priority = *priority,
             RuleAttribute::FwMark(mark) => rule.mark = Some(*mark),
-            RuleAttribute::Iifname(name) if name == LOOPBACK => rule.only_local = true,
+            RuleAttribute::Iifname(name) if name == LOOPBACK => rule.is_local_origin_only = true,
             RuleAttribute::Iifname(_) | RuleAttribute::Oifname(_) => return None,
             _ => {}
         }

@@ -95,7 +95,7 @@ pub fn write(device: &str, update: &DeviceUpdate<'_>) -> io::Result<()> {
 }
 
 fn encode(family: u16, device: &str, update: &DeviceUpdate<'_>) -> Vec<Vec<u8>> {
-    let removals = update.removed.iter().map(|key| encode_peer(*key, PEER_FLAG_REMOVE, &[]));
+    let removals = update.removed_peers.iter().map(|key| encode_peer(*key, PEER_FLAG_REMOVE, &[]));
     let mut peers = removals
         .chain(update.peers.iter().flat_map(|(key, peer)| encode_peer_fragments(*key, peer)));
     let mut messages = Vec::new();
@@ -192,34 +192,34 @@ pub fn read(device: &str) -> io::Result<WireguardDevice> {
         &socket,
         &encode_message(family, NLM_F_REQUEST | NLM_F_DUMP, [GET_DEVICE, VERSION, 0, 0], &name),
     )?;
-    let mut tunnel = WireguardDevice::default();
+    let mut config = WireguardDevice::default();
     let mut buffer = vec![0; 64 << 10];
     loop {
         let length = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
         let mut rest = &buffer[..length];
         while let Some((kind, body, next)) = next_message(rest) {
             match kind {
-                NLMSG_DONE => return Ok(tunnel),
-                NLMSG_ERROR => return parse_ack(rest).map(|()| tunnel),
-                _ => merge_message(&mut tunnel, body.get(FAMILY_HEADER_LEN..).unwrap_or_default()),
+                NLMSG_DONE => return Ok(config),
+                NLMSG_ERROR => return parse_ack(rest).map(|()| config),
+                _ => merge_message(&mut config, body.get(FAMILY_HEADER_LEN..).unwrap_or_default()),
             }
             rest = next;
         }
     }
 }
 
-/// Merges one dump message into `tunnel`. Long lists of peers or allowed IPs continue in the next message.
-fn merge_message(tunnel: &mut WireguardDevice, attributes: &[u8]) {
+/// Merges one dump message into `config`. Long lists of peers or allowed IPs continue in the next message.
+fn merge_message(config: &mut WireguardDevice, attributes: &[u8]) {
     let device_attr = |kind| find_attr(attributes, kind).map(|(_, content)| content);
     let key = device_attr(DEVICE_PRIVATE_KEY).and_then(|key| key.try_into().ok());
-    tunnel.key = key.map(PrivateKey::from_bytes).or(tunnel.key.take());
+    config.key = key.map(PrivateKey::from_bytes).or(config.key.take());
     let port = device_attr(DEVICE_PORT).and_then(|port| port.try_into().ok());
-    tunnel.port = port.map_or(tunnel.port, u16::from_ne_bytes);
+    config.port = port.map_or(config.port, u16::from_ne_bytes);
     for peer in list_entries(device_attr(DEVICE_PEERS).unwrap_or_default()) {
         let peer_attr = |kind| find_attr(peer, kind).map(|(_, content)| content);
         let key = peer_attr(PEER_PUBLIC_KEY).and_then(|key| key.try_into().ok());
         let Some(key) = key.map(PublicKey::from_bytes) else { continue };
-        let state = tunnel.peers.entry(key).or_default();
+        let state = config.peers.entry(key).or_default();
         let endpoint = peer_attr(PEER_ENDPOINT).and_then(parse_sockaddr);
         state.endpoint = endpoint.or(state.endpoint);
         state.keep_alive |= peer_attr(PEER_KEEP_ALIVE).is_some_and(|seconds| seconds != [0, 0]);
@@ -285,35 +285,35 @@ mod tests {
 
     /// Decodes set requests as if they were a dump, which has the same format.
     fn decode(messages: &[Vec<u8>]) -> WireguardDevice {
-        let mut tunnel = WireguardDevice::default();
+        let mut config = WireguardDevice::default();
         for message in messages {
             let (_, body, _) = next_message(message).unwrap();
-            merge_message(&mut tunnel, &body[FAMILY_HEADER_LEN..]);
+            merge_message(&mut config, &body[FAMILY_HEADER_LEN..]);
         }
-        tunnel
+        config
     }
 
     #[test]
     fn device_config_round_trips() {
-        let mut tunnel = sample::device();
+        let mut config = sample::device();
         let ipv6 = ("fd01::a01:10".parse().unwrap(), 124);
-        let peer = tunnel.peers.get_mut(&sample::key(2)).unwrap();
+        let peer = config.peers.get_mut(&sample::key(2)).unwrap();
         peer.allowed_ips.insert(ipv6);
         peer.keep_alive = true;
-        assert_eq!(decode(&encode(1, "w", &WireguardDevice::default().diff(&tunnel))), tunnel);
+        assert_eq!(decode(&encode(1, "w", &WireguardDevice::default().diff(&config))), config);
         // The peers exceed one message, and one peer exceeds a message on its own.
         let block = |number: u32| (Ipv4Addr::from(0x0a00_0000 + number * 16).into(), 28);
         for number in 10..200 {
             let count = if number == 100 { 3000 } else { 10 };
             let addresses = (0..count).map(|n| block(u32::from(number) * 4096 + n)).collect();
-            tunnel.peers.insert(
+            config.peers.insert(
                 sample::key(number),
                 WireguardPeer { allowed_ips: addresses, ..WireguardPeer::default() },
             );
         }
-        let messages = encode(1, "w", &WireguardDevice::default().diff(&tunnel));
+        let messages = encode(1, "w", &WireguardDevice::default().diff(&config));
         assert!(messages.len() > 3 && messages.iter().all(|message| message.len() < 40_000));
-        assert_eq!(decode(&messages), tunnel);
+        assert_eq!(decode(&messages), config);
     }
 
     #[test]

@@ -37,12 +37,12 @@ impl PrivateKey {
         PrivateKey(bytes)
     }
 
-    pub fn public(&self) -> PublicKey {
+    pub fn public_key(&self) -> PublicKey {
         PublicKey(MontgomeryPoint::mul_base_clamped(self.0).to_bytes())
     }
 
     /// Returns the secret as hexadecimal text. Use it only for the key file and for WireGuard.
-    pub fn expose(&self) -> String {
+    pub fn to_secret_hex(&self) -> String {
         hex::encode(self.0)
     }
 
@@ -112,9 +112,9 @@ mod tests {
     #[test]
     fn public_key_is_derived_from_private_key() {
         let key: PrivateKey = PRIVATE.parse().unwrap();
-        assert_eq!(key.public().to_string(), PUBLIC);
-        assert_eq!(PUBLIC.parse(), Ok(key.public()));
-        assert_eq!(key.expose().parse(), Ok(key));
+        assert_eq!(key.public_key().to_string(), PUBLIC);
+        assert_eq!(PUBLIC.parse(), Ok(key.public_key()));
+        assert_eq!(key.to_secret_hex().parse(), Ok(key));
     }
 
     #[test]

@@ -16,10 +16,10 @@ const SOCKET_DIR: &str = "/var/run/wireguard";
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn read(name: &str) -> io::Result<WireguardDevice> {
-    let mut tunnel = WireguardDevice::default();
+    let mut device = WireguardDevice::default();
     let mut peer = None;
-    send_request(name, "get=1\n\n", |key, value| parse_line(&mut tunnel, &mut peer, key, value))?;
-    Ok(tunnel)
+    send_request(name, "get=1\n\n", |key, value| parse_line(&mut device, &mut peer, key, value))?;
+    Ok(device)
 }
 
 pub fn write(name: &str, update: &DeviceUpdate<'_>) -> io::Result<()> {
@@ -54,9 +54,9 @@ fn send_request(
 fn encode(update: &DeviceUpdate<'_>) -> String {
     let mut text = "set=1\n".to_owned();
     if let Some((key, port)) = update.key_and_port {
-        let _ = writeln!(text, "private_key={}\nlisten_port={port}", key.expose());
+        let _ = writeln!(text, "private_key={}\nlisten_port={port}", key.to_secret_hex());
     }
-    for key in &update.removed {
+    for key in &update.removed_peers {
         let _ = writeln!(text, "public_key={key}\nremove=true");
     }
     for (key, peer) in &update.peers {
@@ -76,24 +76,24 @@ fn encode(update: &DeviceUpdate<'_>) -> String {
     text + "\n"
 }
 
-/// Applies one response line to `tunnel`. The lines after a `public_key` describe that peer. Returns `None` for an
-/// invalid value.
+/// Applies one response line to `device`. The lines after a `public_key` describe that peer, whose key is kept in
+/// `current`. Returns `None` for an invalid value.
 fn parse_line(
-    tunnel: &mut WireguardDevice,
+    device: &mut WireguardDevice,
     current: &mut Option<PublicKey>,
     key: &str,
     value: &str,
 ) -> Option<()> {
     if key == "public_key" {
         let peer = value.parse().ok()?;
-        tunnel.peers.insert(peer, WireguardPeer::default());
+        device.peers.insert(peer, WireguardPeer::default());
         *current = Some(peer);
         return Some(());
     }
-    let peer = current.and_then(|peer| tunnel.peers.get_mut(&peer));
+    let peer = current.and_then(|peer| device.peers.get_mut(&peer));
     match (key, peer) {
-        ("private_key", None) => tunnel.key = Some(value.parse().ok()?),
-        ("listen_port", None) => tunnel.port = value.parse().ok()?,
+        ("private_key", None) => device.key = Some(value.parse().ok()?),
+        ("listen_port", None) => device.port = value.parse().ok()?,
         ("endpoint", Some(peer)) => peer.endpoint = Some(value.parse().ok()?),
         ("persistent_keepalive_interval", Some(peer)) => peer.keep_alive = value != "0",
         ("last_handshake_time_sec", Some(peer)) => {
@@ -112,9 +112,9 @@ fn parse_allowed_ip(text: &str) -> Option<AllowedIp> {
 
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(text: &str) {
-    let (mut tunnel, mut peer) = (WireguardDevice::default(), None);
+    let (mut device, mut peer) = (WireguardDevice::default(), None);
     for (key, value) in text.lines().filter_map(|line| line.split_once('=')) {
-        parse_line(&mut tunnel, &mut peer, key, value);
+        parse_line(&mut device, &mut peer, key, value);
     }
 }
 
@@ -125,17 +125,17 @@ mod tests {
 
     #[test]
     fn device_config_round_trips() {
-        let mut tunnel = sample::device();
-        tunnel.peers.get_mut(&sample::key(2)).unwrap().keep_alive = true;
-        let text = encode(&WireguardDevice::default().diff(&tunnel));
+        let mut device = sample::device();
+        device.peers.get_mut(&sample::key(2)).unwrap().keep_alive = true;
+        let text = encode(&WireguardDevice::default().diff(&device));
         let (mut parsed, mut peer) = (WireguardDevice::default(), None);
         for line in text.lines().filter(|line| !line.is_empty()) {
             let (key, value) = line.split_once('=').unwrap();
             parse_line(&mut parsed, &mut peer, key, value).unwrap();
         }
-        assert_eq!(parsed, tunnel);
+        assert_eq!(parsed, device);
         assert!(text.ends_with("\n\n"), "{text}");
-        let text = encode(&sample::outdated_device().diff(&tunnel));
+        let text = encode(&sample::outdated_device().diff(&device));
         assert!(text.contains("0101\nremove=true\n"), "{text}");
     }
 

@@ -10,8 +10,9 @@ use tokio::io::ReadBuf;
 use super::RelayStream;
 use super::pipe::SplicePipe;
 
-/// Maximum size of one write. With the TLS overhead it still fits in one of the kernel's largest packets. Slightly more
-/// would need a second packet, and each packet traverses all layers, filters and routers.
+/// Maximum size of one write. With the TLS overhead, it still fits in the largest packet that the kernel builds (64
+/// KiB). A slightly larger write would need a second packet, and each packet has the fixed cost of passing all firewall
+/// rules and routers.
 const MAX_CHUNK_BYTES: usize = 62 << 10;
 /// Between two plain sockets, a read of this size indicates a burst, and the rest of the burst is spliced.
 const SPLICE_THRESHOLD_BYTES: usize = 16 << 10;
@@ -73,9 +74,9 @@ impl RelayDirection {
         let yield_at = self.transferred + YIELD_AFTER_BYTES;
         while self.state != CopyState::Done {
             if self.transferred >= yield_at {
-                // tokio resumes a yielded task after it has polled sockets and timers. After `wake_by_ref` it would
-                // poll them only every 61 ticks, and on a slow host with one CPU the pings of other workers would time
-                // out.
+                // Use `yield_now`, because tokio then polls sockets and timers before it resumes this task. With
+                // `wake_by_ref`, tokio would poll them only every 61 scheduler ticks, and on a slow host with one CPU
+                // the pings of other workers would time out.
                 ready!(pin!(tokio::task::yield_now()).poll(context));
             }
             if self.pipe.is_some() {

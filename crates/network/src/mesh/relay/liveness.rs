@@ -20,14 +20,14 @@ const MAX_UNANSWERED_PACKETS: u8 = 3;
 pub(super) struct LivenessMonitor {
     timeout: Duration,
     /// Total number of bytes written to the socket at the last check.
-    sent: u64,
+    bytes_sent: u64,
     /// Timer for the next check. It is `None` while no data is in flight, because keepalive covers that state.
     next_check: Option<Pin<Box<Sleep>>>,
 }
 
 impl LivenessMonitor {
     pub fn new(timeout: Duration) -> Self {
-        Self { timeout, sent: 0, next_check: None }
+        Self { timeout, bytes_sent: 0, next_check: None }
     }
 
     /// Completes with an error once the peer is dead. `sent` is the total number of bytes written to the socket.
@@ -41,7 +41,7 @@ impl LivenessMonitor {
         loop {
             let next_check = match &mut self.next_check {
                 Some(next_check) => next_check,
-                None if sent == self.sent => return Poll::Pending,
+                None if sent == self.bytes_sent => return Poll::Pending,
                 none => none.insert(Box::pin(sleep(interval))),
             };
             ready!(next_check.as_mut().poll(context));
@@ -53,18 +53,21 @@ impl LivenessMonitor {
                 return Poll::Ready(io::ErrorKind::TimedOut.into());
             }
             // The probe back-off stays above zero while the reader is paused.
-            if self.sent == sent && info.unacked == 0 && info.backoff == 0 {
+            if self.bytes_sent == sent && info.unacked == 0 && info.backoff == 0 {
                 self.next_check = None;
             } else {
                 next_check.as_mut().reset(Instant::now() + interval);
             }
-            self.sent = sent;
+            self.bytes_sent = sent;
         }
     }
 }
 
-/// Any packet from the peer resets the probe count and the timestamps (`tcp_ack`), and a paused reader acknowledges
-/// each probe. The probe interval keeps growing, so one lost acknowledgement must not count as a failure.
+/// Returns whether several packets went unanswered and nothing has arrived for `timeout`.
+///
+/// A reader that only pauses is not affected: its kernel acknowledges each window probe, which resets the probe count
+/// and the timestamps (`tcp_ack`). The idle time alone is not enough, because the probe interval keeps growing, so a
+/// single lost acknowledgement could exceed `timeout`.
 fn is_peer_dead(info: &TcpInfo, timeout: Duration) -> bool {
     let idle_ms = info.last_ack_recv.min(info.last_data_recv);
     info.retransmits.saturating_add(info.probes) >= MAX_UNANSWERED_PACKETS

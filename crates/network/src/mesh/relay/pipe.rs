@@ -29,7 +29,7 @@ type PipeFds = (OwnedFd, OwnedFd);
 /// A pooled pipe. It returns to the pool if it is empty when dropped.
 pub(super) struct SplicePipe {
     fds: Option<PipeFds>,
-    filled: usize,
+    buffered_bytes: usize,
 }
 
 impl SplicePipe {
@@ -45,11 +45,11 @@ impl SplicePipe {
             OPEN_PIPES.fetch_sub(1, Ordering::Relaxed);
             None
         });
-        fds.map(|fds| SplicePipe { fds: Some(fds), filled: 0 })
+        fds.map(|fds| SplicePipe { fds: Some(fds), buffered_bytes: 0 })
     }
 
     pub fn is_empty(&self) -> bool {
-        self.filled == 0
+        self.buffered_bytes == 0
     }
 
     /// Splices the available data into the empty pipe. Returns 0 at EOF.
@@ -64,7 +64,7 @@ impl SplicePipe {
             match from.try_io(Interest::READABLE, || fill_pipe(from, write_end)) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => {
-                    self.filled = *result.as_ref().unwrap_or(&0);
+                    self.buffered_bytes = *result.as_ref().unwrap_or(&0);
                     return Poll::Ready(result);
                 }
             }
@@ -78,11 +78,13 @@ impl SplicePipe {
         to: &TcpStream,
     ) -> Poll<io::Result<()>> {
         let Some((read_end, _)) = &self.fds else { return Poll::Ready(Ok(())) };
-        while self.filled > 0 {
+        while self.buffered_bytes > 0 {
             ready!(to.poll_write_ready(context))?;
-            match to.try_io(Interest::WRITABLE, || splice_nonblocking(read_end, to, self.filled)) {
+            match to.try_io(Interest::WRITABLE, || {
+                splice_nonblocking(read_end, to, self.buffered_bytes)
+            }) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                result => self.filled -= result?,
+                result => self.buffered_bytes -= result?,
             }
         }
         Poll::Ready(Ok(()))
@@ -155,6 +157,6 @@ mod tests {
         let mut spliced = [0; 16];
         let read = nix::unistd::read(&pipe.fds.as_ref().unwrap().0, &mut spliced).unwrap();
         assert_eq!((filled, &spliced[..read]), (6, &b"behind"[..]));
-        pipe.filled = 0;
+        pipe.buffered_bytes = 0;
     }
 }

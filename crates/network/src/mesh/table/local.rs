@@ -12,60 +12,60 @@ pub(super) struct LocalTask {
     pub ip: Ipv4Addr,
     /// The port that a route's port 0 resolves to.
     default_port: Option<u16>,
-    pub removed: CancellationToken,
+    pub abort: CancellationToken,
     /// Number of connections that the container closed without replying to the client's last bytes.
     unanswered: usize,
 }
 
 impl BackendTable {
-    pub fn set_local(&mut self, task_id: &str, ip: Ipv4Addr) {
-        let is_unchanged = self.local.get(task_id).is_some_and(|task| task.ip == ip);
+    pub fn register_container(&mut self, task_id: &str, ip: Ipv4Addr) {
+        let is_unchanged = self.local_tasks.get(task_id).is_some_and(|task| task.ip == ip);
         if !is_unchanged {
-            self.remove_local(task_id);
+            self.unregister_container(task_id);
             let removed = self.stop.child_token();
-            let task = LocalTask { ip, default_port: None, removed, unanswered: 0 };
-            self.local.insert(task_id.to_owned(), task);
+            let task = LocalTask { ip, default_port: None, abort: removed, unanswered: 0 };
+            self.local_tasks.insert(task_id.to_owned(), task);
         }
     }
 
     pub fn set_default_port(&mut self, task_id: &str, port: u16) {
-        if let Some(task) = self.local.get_mut(task_id) {
+        if let Some(task) = self.local_tasks.get_mut(task_id) {
             task.default_port = Some(port);
         }
     }
 
     /// Returns the address of a local container's port. Port 0 means its default port.
     pub fn local_addr(&self, task_id: &str, port: u16) -> Option<SocketAddr> {
-        let task = self.local.get(task_id)?;
+        let task = self.local_tasks.get(task_id)?;
         Some((task.ip, if port == 0 { task.default_port? } else { port }).into())
     }
 
     /// Unregisters a container and aborts its remaining connections.
-    pub fn remove_local(&mut self, task_id: &str) {
-        if let Some(task) = self.local.remove(task_id) {
-            task.removed.cancel();
+    pub fn unregister_container(&mut self, task_id: &str) {
+        if let Some(task) = self.local_tasks.remove(task_id) {
+            task.abort.cancel();
         }
     }
 
-    pub fn retain_local(&mut self, tasks: &HashSet<String>) {
-        let removed = self.local.keys().filter(|task| !tasks.contains(*task));
+    pub fn retain_containers(&mut self, tasks: &HashSet<String>) {
+        let removed = self.local_tasks.keys().filter(|task| !tasks.contains(*task));
         for task in removed.cloned().collect::<Vec<_>>() {
-            self.remove_local(&task);
+            self.unregister_container(&task);
         }
     }
 
     /// Records that the container closed a connection without replying to a request.
-    pub fn count_unanswered(&mut self, task_id: &str) {
-        if let Some(task) = self.local.get_mut(task_id) {
+    pub fn record_unanswered(&mut self, task_id: &str) {
+        if let Some(task) = self.local_tasks.get_mut(task_id) {
             task.unanswered += 1;
         }
     }
 
-    pub fn unanswered_count(&self, task_id: &str) -> usize {
-        self.local.get(task_id).map_or(0, |task| task.unanswered)
+    pub fn unanswered_connections(&self, task_id: &str) -> usize {
+        self.local_tasks.get(task_id).map_or(0, |task| task.unanswered)
     }
 
     pub fn local_ip(&self, task_id: &str) -> Option<Ipv4Addr> {
-        self.local.get(task_id).map(|task| task.ip)
+        self.local_tasks.get(task_id).map(|task| task.ip)
     }
 }

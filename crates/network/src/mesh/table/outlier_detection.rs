@@ -14,7 +14,7 @@ pub(in crate::mesh) enum OutlierId {
 #[derive(Debug)]
 pub(super) struct OutlierState {
     failures: u32,
-    pub until: Instant,
+    pub expires_at: Instant,
 }
 
 /// Time for which a failed node stays an outlier. This is a fallback for nodes that no pool monitors any more.
@@ -24,7 +24,7 @@ impl BackendTable {
     /// Returns whether the node is currently marked as unresponsive.
     pub fn is_unresponsive(&self, node_id: &str, now: Instant) -> bool {
         let node = self.outliers.get(&OutlierId::Node(node_id.to_owned()));
-        node.is_some_and(|state| state.until > now)
+        node.is_some_and(|state| state.expires_at > now)
     }
 
     pub(super) fn is_outlier(&self, backend: &Backend, now: Instant) -> bool {
@@ -33,21 +33,22 @@ impl BackendTable {
         }
         let ids =
             [OutlierId::Node(backend.node_id.clone()), OutlierId::Task(backend.task_id.clone())];
-        ids.iter().any(|s| self.outliers.get(s).is_some_and(|s| s.until > now))
+        ids.iter().any(|s| self.outliers.get(s).is_some_and(|s| s.expires_at > now))
     }
 
     /// Records a failure. A task is avoided with exponential back-off. A node is avoided until its pool's maintenance
     /// task reaches it again.
     pub fn mark_outlier(&mut self, id: OutlierId, now: Instant) {
         let is_node = matches!(id, OutlierId::Node(_));
-        let entry = self.outliers.entry(id).or_insert(OutlierState { failures: 0, until: now });
+        let entry =
+            self.outliers.entry(id).or_insert(OutlierState { failures: 0, expires_at: now });
         // Failures of concurrent connections count once.
-        if entry.until <= now {
+        if entry.expires_at <= now {
             entry.failures += 1;
-            entry.until = now + self.backoff * (1 << (entry.failures - 1).min(3));
+            entry.expires_at = now + self.backoff * (1 << (entry.failures - 1).min(3));
         }
         if is_node {
-            entry.until = now + NODE_OUTLIER_TTL;
+            entry.expires_at = now + NODE_OUTLIER_TTL;
         }
     }
 

@@ -70,7 +70,7 @@ fn outlier_backoff_doubles_up_to_a_limit() {
     for _ in 0..40 {
         table.mark_outlier(task.clone(), now);
         table.mark_outlier(task.clone(), now);
-        let delay = table.outliers[&task].until - now;
+        let delay = table.outliers[&task].expires_at - now;
         delays.push(delay.as_secs());
         now += delay;
     }
@@ -99,7 +99,7 @@ fn dial_to_removed_task_is_cancelled() {
     assert!(tokens.stop_dialing.is_cancelled());
     assert!(!tokens.abort.is_cancelled());
     assert!(table.has_stale_dials());
-    assert!(!table.promote(origin, "a"));
+    assert!(!table.mark_established(origin, "a"));
     table.end_dial("a", Some("node-of-a"));
     assert!(!table.has_stale_dials() && table.is_idle("a"));
     assert!(table.begin_dial(origin, "a", Some("node-of-a")).is_none());
@@ -110,21 +110,21 @@ fn connections_survive_removal_but_not_node_loss() {
     let mut table = table(&["a", "b"]);
     let origin = ConnectionOrigin::Published(80.into());
     let tokens = table.begin_dial(origin, "a", Some("node-of-a")).unwrap();
-    assert!(table.promote(origin, "a"));
+    assert!(table.mark_established(origin, "a"));
     table.replace(&snapshot(2, &["b"]));
     assert_eq!(table.open_connections("a"), 1);
     assert!(!tokens.abort.is_cancelled());
     table.abort_node_connections("node-of-a");
     assert!(tokens.abort.is_cancelled());
-    table.end_open("a", Some("node-of-a"));
-    assert!(!table.is_node_used("node-of-a"));
+    table.end_connection("a", Some("node-of-a"));
+    assert!(!table.has_node_connections("node-of-a"));
     assert!(table.is_idle("a"));
 }
 
 #[test]
 fn peer_reaches_only_published_ports_of_local_tasks() {
     let mut table = table(&["a", "b"]);
-    table.set_local("a", Ipv4Addr::LOCALHOST);
+    table.register_container("a", Ipv4Addr::LOCALHOST);
     assert!(table.begin_dial(ConnectionOrigin::Peer(8080.into()), "a", None).is_some());
     assert!(table.begin_dial(ConnectionOrigin::Peer(22.into()), "a", None).is_none());
     assert!(table.begin_dial(ConnectionOrigin::Peer(8080.into()), "b", None).is_none());

@@ -100,7 +100,7 @@ impl ProbeFrame {
         bytes.extend([ttl, self.protocol.number(), 0, 0]);
         bytes.extend(self.from.address.ip().octets());
         bytes.extend(self.to.address.ip().octets());
-        let checksum = !internet_sum(0, &bytes[ETH_HEADER_LEN..]);
+        let checksum = !ones_complement_sum(0, &bytes[ETH_HEADER_LEN..]);
         bytes[ETH_HEADER_LEN + 10..ETH_HEADER_LEN + 12].copy_from_slice(&checksum.to_be_bytes());
 
         let l4_len = length - IP_HEADER_LEN as u16;
@@ -124,13 +124,13 @@ impl ProbeFrame {
         bytes.extend(self.id.to_be_bytes());
         bytes.resize(ETH_HEADER_LEN + usize::from(length), 0);
         let address_sum =
-            internet_sum(0, &bytes[ETH_HEADER_LEN + 12..ETH_HEADER_LEN + IP_HEADER_LEN]);
-        let start = internet_sum(
+            ones_complement_sum(0, &bytes[ETH_HEADER_LEN + 12..ETH_HEADER_LEN + IP_HEADER_LEN]);
+        let start = ones_complement_sum(
             address_sum,
             &[[0, self.protocol.number()], l4_len.to_be_bytes()].concat(),
         );
         // Zero would mean that there is no checksum.
-        let checksum = match !internet_sum(start, &bytes[ETH_HEADER_LEN + IP_HEADER_LEN..]) {
+        let checksum = match !ones_complement_sum(start, &bytes[ETH_HEADER_LEN + IP_HEADER_LEN..]) {
             0 => 0xffff,
             checksum => checksum,
         };
@@ -150,7 +150,7 @@ impl ProbeFrame {
             && header[0] == VERSION_AND_IHL
             && header[6..8] == DO_NOT_FRAGMENT
             && (ARRIVAL_TTL..=ARRIVAL_TTL + 1).contains(&header[8])
-            // Otherwise the reply would be larger than the request.
+            // A shorter probe is rejected, because its reply would be larger than the request.
             && length >= MIN_PROBE_LEN;
         let protocol = [ProbeProtocol::Udp, ProbeProtocol::Tcp];
         let protocol = protocol.into_iter().find(|protocol| protocol.number() == header[9])?;
@@ -177,7 +177,7 @@ fn read_array<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
 }
 
 /// Returns the ones' complement sum of `start` and `bytes`. An IP checksum is the complement of this sum.
-fn internet_sum(start: u16, bytes: &[u8]) -> u16 {
+fn ones_complement_sum(start: u16, bytes: &[u8]) -> u16 {
     let words = bytes
         .chunks(2)
         .map(|word| u32::from(word[0]) << 8 | u32::from(word.get(1).copied().unwrap_or_default()));
@@ -229,12 +229,12 @@ mod tests {
     fn checksums_are_valid() {
         for protocol in [ProbeProtocol::Udp, ProbeProtocol::Tcp] {
             let bytes = frame(protocol, 1281).encode();
-            assert_eq!(internet_sum(0, &bytes[14..34]), 0xffff);
-            let pseudo = internet_sum(
+            assert_eq!(ones_complement_sum(0, &bytes[14..34]), 0xffff);
+            let pseudo = ones_complement_sum(
                 0,
                 &[&bytes[26..34], &[0, bytes[23]], &1261u16.to_be_bytes()].concat(),
             );
-            assert_eq!(internet_sum(pseudo, &bytes[34..]), 0xffff, "{protocol:?}");
+            assert_eq!(ones_complement_sum(pseudo, &bytes[34..]), 0xffff, "{protocol:?}");
         }
     }
 

@@ -17,7 +17,7 @@ pub enum NicError {
     )]
     PublicAddress(Ipv4Addr),
     #[error("{0} has no MAC address")]
-    PointToPoint(String),
+    NoMacAddress(String),
 }
 
 /// Returns the NIC's MAC address if the NIC may be used. `addresses` must list all its IP addresses. Probes determine
@@ -26,7 +26,7 @@ pub fn check_nic(nic: &NetworkInterface, addresses: &[Ipv4Addr]) -> Result<MacAd
     if let Some(public) = addresses.iter().find(|address| is_public(**address)) {
         return Err(NicError::PublicAddress(*public));
     }
-    nic.mac.ok_or_else(|| NicError::PointToPoint(nic.name.clone()))
+    nic.mac.ok_or_else(|| NicError::NoMacAddress(nic.name.clone()))
 }
 
 fn is_public(ip: Ipv4Addr) -> bool {
@@ -55,7 +55,8 @@ impl OnLinkRoutes {
         let routes = routes.into_iter().filter(|(prefix, _)| is_relevant(prefix));
         let mut routes: Vec<(Ipv4Cidr, bool)> =
             routes.map(|(prefix, device)| (prefix, device == Some(nic))).collect();
-        // The kernel may pick either of two equal routes, so the route that is not on-link is sorted first.
+        // Sort the longest prefix first. The kernel may pick either of two equal routes, so to be safe the route that
+        // is not on-link wins.
         routes.sort_by_key(|((_, prefix_len), is_on_link)| {
             (std::cmp::Reverse(*prefix_len), *is_on_link)
         });
@@ -87,7 +88,7 @@ mod tests {
         assert_eq!(check_nic(&nic(Some([2; 6])), &addresses), Ok([2; 6]));
         assert_eq!(
             check_nic(&nic(None), &addresses),
-            Err(NicError::PointToPoint("wg0".to_owned()))
+            Err(NicError::NoMacAddress("wg0".to_owned()))
         );
     }
 

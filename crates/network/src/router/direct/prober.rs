@@ -62,12 +62,12 @@ pub struct PeerProber {
     segment: LanSegment,
     /// Maps a block's first address to the block and its host. It is an index, because there may be thousands of
     /// blocks.
-    owners: BTreeMap<Ipv4Addr, (Subnet, Ipv4Addr)>,
-    /// Entries are modified only through [`PeerProber::update`], which keeps the indexes below consistent.
+    block_owners: BTreeMap<Ipv4Addr, (Subnet, Ipv4Addr)>,
+    /// Entries are modified only through [`PeerProber::update_peer`], which keeps the indexes below consistent.
     peers: BTreeMap<Ipv4Addr, PeerProbeState>,
     /// Peers ordered by the time of their next probe, and by the deadline of their pending probe. There may be
     /// thousands.
-    due: BTreeSet<(Instant, Ipv4Addr)>,
+    probe_schedule: BTreeSet<(Instant, Ipv4Addr)>,
     deadlines: BTreeSet<(Instant, Ipv4Addr)>,
     reachable: BTreeSet<Ipv4Addr>,
     /// Rate limit: the earliest time at which the next probe or announcement may be sent.
@@ -111,9 +111,9 @@ impl PeerProber {
     ) -> Self {
         let mut prober = PeerProber {
             peers: segment.peers.keys().map(|ip| (*ip, PeerProbeState::default())).collect(),
-            owners: index_blocks(&segment),
+            block_owners: index_blocks(&segment),
             segment,
-            due: BTreeSet::new(),
+            probe_schedule: BTreeSet::new(),
             deadlines: BTreeSet::new(),
             reachable: BTreeSet::new(),
             next_send: now,
@@ -126,7 +126,7 @@ impl PeerProber {
                 next_probe: Some(now),
                 ..PeerProbeState::default()
             };
-            prober.update(*ip, |peer| *peer = reachable);
+            prober.update_peer(*ip, |peer| *peer = reachable);
         }
         prober
     }
@@ -137,17 +137,17 @@ impl PeerProber {
         let mtu_changed = segment.mtu != self.segment.mtu;
         for ip in known {
             if !segment.peers.contains_key(&ip) {
-                self.update(ip, |peer| *peer = PeerProbeState::default());
+                self.update_peer(ip, |peer| *peer = PeerProbeState::default());
                 self.peers.remove(&ip);
             } else if mtu_changed {
-                self.update(ip, |peer| peer.mtu_verified_until = None);
+                self.update_peer(ip, |peer| peer.mtu_verified_until = None);
             }
         }
         for ip in segment.peers.keys().filter(|ip| !self.segment.peers.contains_key(*ip)) {
             self.peers.insert(*ip, PeerProbeState::default());
             self.next_announce = self.next_announce.min(now + INITIAL_ANNOUNCE_DELAY);
         }
-        self.owners = index_blocks(&segment);
+        self.block_owners = index_blocks(&segment);
         self.segment = segment;
     }
 
@@ -161,7 +161,7 @@ impl PeerProber {
     }
 
     /// Modifies a peer's state, and updates the indexes derived from it.
-    fn update<T>(
+    fn update_peer<T>(
         &mut self,
         ip: Ipv4Addr,
         change: impl FnOnce(&mut PeerProbeState) -> T,
@@ -172,9 +172,10 @@ impl PeerProber {
         };
         let (due, deadline) = times(peer);
         let result = change(peer);
-        for (list, before, after) in
-            [(&mut self.due, due, times(peer).0), (&mut self.deadlines, deadline, times(peer).1)]
-        {
+        for (list, before, after) in [
+            (&mut self.probe_schedule, due, times(peer).0),
+            (&mut self.deadlines, deadline, times(peer).1),
+        ] {
             if let Some(before) = before {
                 list.remove(&(before, ip));
             }
@@ -194,7 +195,7 @@ impl PeerProber {
             return None;
         }
         let next_announce = self.has_unreachable_peer().then_some(self.next_announce);
-        let probe = self.due.first().map(|(due, _)| *due);
+        let probe = self.probe_schedule.first().map(|(due, _)| *due);
         let deadline = self.deadlines.first().map(|(deadline, _)| *deadline);
         let send_times =
             next_announce.into_iter().chain(probe).map(|time| time.max(self.next_send));
@@ -210,7 +211,7 @@ impl PeerProber {
         while let Some((_, ip)) =
             self.deadlines.first().filter(|(deadline, _)| *deadline <= now).copied()
         {
-            self.update(ip, |peer| peer.handle_timeout(now));
+            self.update_peer(ip, |peer| peer.handle_timeout(now));
         }
         if now < self.next_send || self.segment.blocks.is_empty() {
             return Vec::new();
@@ -222,7 +223,7 @@ impl PeerProber {
             self.announce_delay = (self.announce_delay * 2).min(MAX_ANNOUNCE_DELAY.max(round_time));
             vec![self.announcement(rng)]
         } else {
-            match self.due.first().filter(|(due, _)| *due <= now).copied() {
+            match self.probe_schedule.first().filter(|(due, _)| *due <= now).copied() {
                 Some((_, ip)) => self.probe_peer(ip, now, rng),
                 None => Vec::new(),
             }
@@ -254,7 +255,7 @@ impl PeerProber {
         let full_length = u16::try_from(self.segment.mtu).unwrap_or(u16::MAX).max(MIN_PROBE_LEN);
         let id = rng.random();
         let protocols = [ProbeProtocol::Udp, ProbeProtocol::Tcp];
-        let length_to_send = self.update(ip, |peer| {
+        let length_to_send = self.update_peer(ip, |peer| {
             let is_small = peer.mtu_verified_until.is_some_and(|until| now < until);
             let length = if is_small { MIN_PROBE_LEN } else { full_length };
             let (deadline, awaited) = (now + PROBE_TIMEOUT, protocols.to_vec());
@@ -285,25 +286,26 @@ impl PeerProber {
     }
 
     /// Returns the peer host whose address blocks contain this address.
-    fn owner(&self, address: Ipv4Addr) -> Option<Ipv4Addr> {
-        let (_, (block, host)) = self.owners.range(..=address).next_back()?;
+    fn block_owner(&self, address: Ipv4Addr) -> Option<Ipv4Addr> {
+        let (_, (block, host)) = self.block_owners.range(..=address).next_back()?;
         block.contains(address).then_some(*host)
     }
 
     /// Handles a received frame, and returns the reply to send, if any.
     pub fn receive(&mut self, frame: &ProbeFrame, now: Instant) -> Option<ProbeFrame> {
-        let ip = self.owner(*frame.from.address.ip())?;
+        let ip = self.block_owner(*frame.from.address.ip())?;
         let interval = PROBE_INTERVAL.max(2 * time_for_probes(self.peers.len()));
         let contains_target = |block: &Subnet| block.contains(*frame.to.address.ip());
-        // The kernel accepts only frames for this MAC address, and some bonds use a different address on each NIC.
+        // Compare the MAC address too: the kernel accepts task packets only for this address, but some bonded links use
+        // a different address on each NIC. A probe must fail wherever a task packet would.
         let is_for_us =
             frame.to.mac == self.segment.nic_mac && self.segment.blocks.iter().any(contains_target);
         match frame.kind {
             ProbeKind::Announce if frame.to.mac == BROADCAST => {
-                self.update(ip, |peer| peer.schedule_probe(now));
+                self.update_peer(ip, |peer| peer.schedule_probe(now));
             }
             ProbeKind::Request if is_for_us => {
-                let is_allowed = self.update(ip, |peer| {
+                let is_allowed = self.update_peer(ip, |peer| {
                     peer.schedule_probe(now);
                     peer.allow_request(now)
                 });
@@ -311,7 +313,7 @@ impl PeerProber {
                 return is_allowed?.then(reply);
             }
             ProbeKind::Reply if is_for_us => {
-                self.update(ip, |peer| peer.handle_reply(frame, now, interval));
+                self.update_peer(ip, |peer| peer.handle_reply(frame, now, interval));
             }
             _ => {}
         }
@@ -393,7 +395,7 @@ fn time_for_probes(probes: usize) -> Duration {
 
 fn random_address(blocks: &[Subnet], rng: &mut impl Rng) -> Option<Ipv4Addr> {
     let block = blocks.get(rng.random_range(0..blocks.len().max(1)))?;
-    Some(block.nth(rng.random_range(1..block.size() - 1)))
+    Some(block.address_at(rng.random_range(1..block.address_count() - 1)))
 }
 
 #[cfg(test)]

@@ -74,12 +74,12 @@ impl ProbeRunner {
                 _ => (device.index, PeerProber::new(segment, &BTreeSet::new(), now)),
             }
         });
-        self.shared.publish(prober);
+        self.shared.publish_reachable(prober);
         self.shared.changed.notify_one();
     }
 
     /// Subscribes to the addresses of the hosts that are directly reachable.
-    pub fn reachable(&self) -> watch::Receiver<BTreeSet<Ipv4Addr>> {
+    pub fn watch_reachable(&self) -> watch::Receiver<BTreeSet<Ipv4Addr>> {
         self.shared.reachable.subscribe()
     }
 }
@@ -100,7 +100,7 @@ impl SharedProbeState {
     }
 
     /// Publishes the reachable peers while holding the lock, so that the last value sent is the newest.
-    fn publish(&self, prober: MutexGuard<'_, Option<(u32, PeerProber)>>) {
+    fn publish_reachable(&self, prober: MutexGuard<'_, Option<(u32, PeerProber)>>) {
         let empty = BTreeSet::new();
         let reachable = prober.as_ref().map_or(&empty, |(_, prober)| prober.reachable());
         self.reachable.send_if_modified(|published| {
@@ -120,7 +120,7 @@ impl SharedProbeState {
         let Some((_, state)) = guard.as_mut() else { return Default::default() };
         let frames = state.poll_transmit(Instant::now(), &mut rand::rng());
         let wakeup = state.next_wakeup();
-        self.publish(guard);
+        self.publish_reachable(guard);
         (frames, wakeup)
     }
 
@@ -128,7 +128,7 @@ impl SharedProbeState {
         let frame = ProbeFrame::decode(bytes)?;
         let mut prober = self.prober();
         let reply = prober.as_mut()?.1.receive(&frame, Instant::now());
-        self.publish(prober);
+        self.publish_reachable(prober);
         reply
     }
 
@@ -138,7 +138,7 @@ impl SharedProbeState {
         if let Some((_, prober)) = prober.as_mut().filter(|(current, _)| *current == index) {
             prober.reset(Instant::now());
         }
-        self.publish(prober);
+        self.publish_reachable(prober);
     }
 }
 
@@ -149,7 +149,8 @@ async fn run(router: &OwnedFd, shared: &SharedProbeState) {
             continue;
         };
         let result = match netns::run_in(router.as_fd(), move || open_packet_socket(index)).await {
-            // Without probes a peer would stay reachable forever, so a panic disables the path like any other failure.
+            // If probing stopped, a peer would count as reachable forever. A panic therefore disables the direct path,
+            // like any other failure.
             Ok(socket) => {
                 let result = AssertUnwindSafe(serve(&socket, index, shared)).catch_unwind().await;
                 result.unwrap_or_else(|_| Err(io::Error::other("probing panicked")))

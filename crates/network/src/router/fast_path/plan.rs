@@ -22,11 +22,11 @@ type RemoteBlocks = BTreeMap<String, BTreeMap<Ipv4Addr, IpAddr>>;
 pub struct FastPathPlan {
     /// The largest packet that fits into the tunnels to all peers.
     pub max_packet_len: u32,
-    pub remote: RemoteBlocks,
-    /// The subset of `remote` that is reachable without a tunnel.
-    pub direct: RemoteBlocks,
+    pub remote_blocks: RemoteBlocks,
+    /// The subset of `remote_blocks` that is reachable without a tunnel.
+    pub direct_blocks: RemoteBlocks,
     /// Maps the veth name of each local task to its addresses, and each address to its network ID.
-    pub local: BTreeMap<String, BTreeMap<Ipv4Addr, String>>,
+    pub local_veths: BTreeMap<String, BTreeMap<Ipv4Addr, String>>,
 }
 
 impl FastPathPlan {
@@ -38,40 +38,40 @@ impl FastPathPlan {
         let network_of = networks_by_address(desired);
         let mut plan = Self { max_packet_len: u32::MAX, ..Self::default() };
         for (node, block, tunnel_kind) in desired.remote_blocks() {
-            let same_family = node.underlay.is_ipv4() == own.underlay.is_ipv4();
+            let same_family = node.underlay_ip.is_ipv4() == own.underlay_ip.is_ipv4();
             let Some(network) = network_of(block.network()) else { continue };
             if tunnel_kind != TunnelKind::Unencrypted || !same_family {
                 continue;
             }
-            let overhead = TUNNEL_OVERHEAD[usize::from(node.underlay.is_ipv6())];
+            let overhead = TUNNEL_OVERHEAD[usize::from(node.underlay_ip.is_ipv6())];
             plan.max_packet_len =
                 plan.max_packet_len.min(own.mtu.min(node.mtu).saturating_sub(overhead));
-            let blocks = split_block(block).map(|base| (base, node.underlay));
-            plan.remote.entry(network.clone()).or_default().extend(blocks);
+            let blocks = split_block(block).map(|base| (base, node.underlay_ip));
+            plan.remote_blocks.entry(network.clone()).or_default().extend(blocks);
         }
-        plan.remote.retain(|_, blocks| !blocks.is_empty());
+        plan.remote_blocks.retain(|_, blocks| !blocks.is_empty());
         for (id, task) in &desired.tasks {
-            let is_shared = |(network, _): &&(String, _)| plan.remote.contains_key(network);
+            let is_shared = |(network, _): &&(String, _)| plan.remote_blocks.contains_key(network);
             let shared = task.addresses.iter().filter(is_shared);
             let addresses: BTreeMap<Ipv4Addr, String> =
                 shared.map(|(network, address)| (*address, network.clone())).collect();
             if !addresses.is_empty() {
-                plan.local.insert(veth_name(id), addresses);
+                plan.local_veths.insert(veth_name(id), addresses);
             }
         }
         let is_used = |network: &String| {
-            plan.local
+            plan.local_veths
                 .values()
                 .any(|addresses| addresses.values().any(|candidate| candidate == network))
         };
-        plan.remote.retain(|network, _| is_used(network));
+        plan.remote_blocks.retain(|network, _| is_used(network));
         let is_direct = |host: &IpAddr| match host {
             IpAddr::V4(host) => reachable.contains(host),
             IpAddr::V6(_) => false,
         };
-        for (network, blocks) in &plan.remote {
+        for (network, blocks) in &plan.remote_blocks {
             let direct_blocks = blocks.iter().filter(|(_, host)| is_direct(host));
-            plan.direct
+            plan.direct_blocks
                 .insert(network.clone(), direct_blocks.map(|(block, ip)| (*block, *ip)).collect());
         }
         plan
@@ -79,22 +79,30 @@ impl FastPathPlan {
 
     /// Returns whether no local task uses the fast path.
     pub fn is_empty(&self) -> bool {
-        self.local.is_empty()
+        self.local_veths.is_empty()
     }
 
     /// Returns whether a result of [`FastPathPlan::difference`] has no entries at all.
     pub fn is_empty_diff(&self) -> bool {
-        let Self { max_packet_len: _, local, remote, direct } = self;
+        let Self {
+            max_packet_len: _,
+            local_veths: local,
+            remote_blocks: remote,
+            direct_blocks: direct,
+        } = self;
         local.is_empty() && remote.is_empty() && direct.is_empty()
     }
 
     /// Returns the entries that are not in `other`. A network is omitted if `other` has it with all its blocks.
     pub fn difference(&self, other: &FastPathPlan) -> FastPathPlan {
         let mut remaining = self.clone();
-        remaining.local.retain(|veth, addresses| other.local.get(veth) != Some(addresses));
-        for (blocks, others) in
-            [(&mut remaining.remote, &other.remote), (&mut remaining.direct, &other.direct)]
-        {
+        remaining
+            .local_veths
+            .retain(|veth, addresses| other.local_veths.get(veth) != Some(addresses));
+        for (blocks, others) in [
+            (&mut remaining.remote_blocks, &other.remote_blocks),
+            (&mut remaining.direct_blocks, &other.direct_blocks),
+        ] {
             blocks.retain(|network, blocks| {
                 let Some(others) = others.get(network) else { return true };
                 blocks.retain(|block, host| others.get(block) != Some(host));
@@ -107,11 +115,12 @@ impl FastPathPlan {
     /// Returns the plan that remains after deleting `removed` during the transition to `next`.
     pub fn after_removal(&self, removed: &FastPathPlan, next: &FastPathPlan) -> FastPathPlan {
         let mut remaining = self.clone();
-        remaining.local.retain(|veth, _| !removed.local.contains_key(veth));
-        for (blocks, removed) in
-            [(&mut remaining.remote, &removed.remote), (&mut remaining.direct, &removed.direct)]
-        {
-            blocks.retain(|network, _| next.remote.contains_key(network));
+        remaining.local_veths.retain(|veth, _| !removed.local_veths.contains_key(veth));
+        for (blocks, removed) in [
+            (&mut remaining.remote_blocks, &removed.remote_blocks),
+            (&mut remaining.direct_blocks, &removed.direct_blocks),
+        ] {
+            blocks.retain(|network, _| next.remote_blocks.contains_key(network));
             for (network, blocks) in blocks {
                 let removed = removed.get(network);
                 blocks
@@ -122,19 +131,19 @@ impl FastPathPlan {
     }
 
     /// Returns whether the fast path carries traffic between the two addresses.
-    pub fn connects(&self, one: Ipv4Addr, other: Ipv4Addr) -> bool {
+    pub fn carries_traffic(&self, one: Ipv4Addr, other: Ipv4Addr) -> bool {
         let is_local =
-            |address| self.local.values().any(|addresses| addresses.contains_key(&address));
+            |address| self.local_veths.values().any(|addresses| addresses.contains_key(&address));
         let is_remote = |address: Ipv4Addr| {
             let block = Ipv4Addr::from_bits(address.to_bits() & BLOCK_MASK);
-            self.remote.values().any(|blocks| blocks.contains_key(&block))
+            self.remote_blocks.values().any(|blocks| blocks.contains_key(&block))
         };
         is_local(one) && is_remote(other) || is_local(other) && is_remote(one)
     }
 
     /// Returns the addresses of all local tasks, each with its network ID.
-    pub fn addresses(&self) -> impl Iterator<Item = (&Ipv4Addr, &String)> {
-        self.local.values().flatten()
+    pub fn local_addresses(&self) -> impl Iterator<Item = (&Ipv4Addr, &String)> {
+        self.local_veths.values().flatten()
     }
 }
 
@@ -175,9 +184,13 @@ mod tests {
     fn plan_covers_only_unencrypted_multi_node_networks() {
         let mut desired = sample::desired_state();
         let found = plan(&desired);
-        let host = desired.nodes["n2"].underlay;
-        assert_eq!(found.remote, [("1".to_owned(), [([10, 1, 0, 16].into(), host)].into())].into());
-        let addresses: Vec<Ipv4Addr> = found.addresses().map(|(address, _)| *address).collect();
+        let host = desired.nodes["n2"].underlay_ip;
+        assert_eq!(
+            found.remote_blocks,
+            [("1".to_owned(), [([10, 1, 0, 16].into(), host)].into())].into()
+        );
+        let addresses: Vec<Ipv4Addr> =
+            found.local_addresses().map(|(address, _)| *address).collect();
         assert_eq!(addresses.len(), 2, "{addresses:?}");
         assert_eq!(found.max_packet_len, 1450);
         desired.networks.get_mut("1").unwrap().encrypted = true;
@@ -187,7 +200,7 @@ mod tests {
     #[test]
     fn peers_of_another_family_use_the_slow_path() {
         let mut desired = sample::desired_state();
-        desired.nodes.get_mut("n2").unwrap().underlay = "2001:db8::2".parse().unwrap();
+        desired.nodes.get_mut("n2").unwrap().underlay_ip = "2001:db8::2".parse().unwrap();
         assert!(plan(&desired).is_empty());
     }
 
@@ -197,17 +210,17 @@ mod tests {
         let before = plan(&desired);
         let empty = FastPathPlan { max_packet_len: 1450, ..FastPathPlan::default() };
         assert_eq!(before.difference(&before), empty);
-        desired.nodes.get_mut("n2").unwrap().underlay = "192.0.2.9".parse().unwrap();
+        desired.nodes.get_mut("n2").unwrap().underlay_ip = "192.0.2.9".parse().unwrap();
         let next = plan(&desired);
         let removed = before.difference(&next);
-        assert_eq!((removed.remote.len(), removed.local.len()), (1, 0));
+        assert_eq!((removed.remote_blocks.len(), removed.local_veths.len()), (1, 0));
         let remaining = before.after_removal(&removed, &next);
         assert_eq!(
-            (remaining.remote["1"].len(), remaining.local.len()),
+            (remaining.remote_blocks["1"].len(), remaining.local_veths.len()),
             (0, 2),
             "the network stays"
         );
-        assert_eq!(next.difference(&remaining).remote, next.remote);
+        assert_eq!(next.difference(&remaining).remote_blocks, next.remote_blocks);
     }
 
     #[test]
@@ -215,9 +228,12 @@ mod tests {
         let desired = sample::desired_state();
         let tunnel_only = plan(&desired);
         let with_direct = FastPathPlan::new(&desired, &[[192, 0, 2, 2].into()].into());
-        assert_eq!((tunnel_only.direct["1"].len(), with_direct.direct["1"].len()), (0, 1));
+        assert_eq!(
+            (tunnel_only.direct_blocks["1"].len(), with_direct.direct_blocks["1"].len()),
+            (0, 1)
+        );
         let removed = with_direct.difference(&tunnel_only);
-        assert_eq!((removed.remote.len(), removed.direct.len()), (0, 1));
+        assert_eq!((removed.remote_blocks.len(), removed.direct_blocks.len()), (0, 1));
         assert_eq!(with_direct.after_removal(&removed, &tunnel_only), tunnel_only);
     }
 

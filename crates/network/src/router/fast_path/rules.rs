@@ -21,9 +21,12 @@ use crate::router::{DNAT_MARK, TUNNEL_DEVICE};
 const BLOCK_NETMASK: Ipv4Addr = Ipv4Addr::from_bits(plan::BLOCK_MASK);
 /// UDP packets with at most this TTL are treated as path probes, and take the slow path.
 const LOW_TTL: u8 = 8;
-/// A write that changes nothing, but makes the kernel pull the IP header up to its checksum into the packet's linear
-/// part. On Linux 6.1 `fwd ip to` reads and writes the TTL there without pulling it (`nft_fwd_neigh_eval`), and so drops
-/// packets whose header a network card left in a page, as virtio does with fragments and large pings.
+/// A write that changes nothing, but makes the kernel copy the IP header, up to its checksum, into the packet's linear
+/// buffer.
+///
+/// On Linux 6.1, `fwd ip to` accesses the TTL in that buffer without copying it there first (`nft_fwd_neigh_eval`). It
+/// therefore drops packets whose header the network card left in a separate page, as virtio does with fragments and
+/// large pings.
 const PULL_HEADER: &str = "ip id set ip id";
 
 /// Returns a script that loads only if the netdev egress hook exists (Linux 5.16 and nft 1.0.1). It leaves nothing
@@ -76,7 +79,9 @@ pub fn supporting_rules(
 ) -> String {
     let mut text = String::new();
     let block = format!("ip daddr & {BLOCK_NETMASK}");
-    for network in added.remote.keys().filter(|network| !installed.remote.contains_key(*network)) {
+    for network in
+        added.remote_blocks.keys().filter(|network| !installed.remote_blocks.contains_key(*network))
+    {
         let _ = write!(
             text,
             "add set netdev {FAST_PATH_TABLE} cl_of_{network} {{ type ipv4_addr; }}
@@ -103,7 +108,7 @@ add chain netdev {FAST_PATH_TABLE} cl_out_{network}
             }
         }
     }
-    for (veth, addresses) in &added.local {
+    for (veth, addresses) in &added.local_veths {
         for (address, network) in addresses {
             let forward = format!("{PULL_HEADER} fwd ip to ip daddr device \"{veth}\"");
             let action = format!("ip saddr & {BLOCK_NETMASK} @cl_of_{network} {forward}");
@@ -136,28 +141,28 @@ pub fn activation_rules(
             let _ = writeln!(text, "add element netdev {FAST_PATH_TABLE} {set} {{ {elements} }}");
         }
     };
-    let is_new = |client: &Ipv4Addr| added.addresses().any(|(address, _)| address == client);
+    let is_new = |client: &Ipv4Addr| added.local_addresses().any(|(address, _)| address == client);
     for (client, task) in dnat_pairs.iter().filter(|(client, _)| is_new(client)) {
         add(&format!("cl_led_{client}"), vec![task.to_string()]);
     }
-    for (network, blocks) in &added.remote {
+    for (network, blocks) in &added.remote_blocks {
         add(&format!("cl_of_{network}"), blocks.keys().map(Ipv4Addr::to_string).collect());
     }
-    for (network, blocks) in &added.direct {
+    for (network, blocks) in &added.direct_blocks {
         let entries = blocks.iter().map(|(block, host)| format!("{block} : {host}"));
         add(&format!("cl_direct_{network}"), entries.collect());
     }
     let local_entry =
         |(address, _): (&Ipv4Addr, &String)| format!("{address} : jump cl_in_{address}");
-    add("cl_near", added.addresses().map(local_entry).collect());
-    for (veth, addresses) in &added.local {
+    add("cl_near", added.local_addresses().map(local_entry).collect());
+    for (veth, addresses) in &added.local_veths {
         let _ = writeln!(
             text,
             "add chain netdev {FAST_PATH_TABLE} cl_{veth} {{ type filter hook ingress device \"{veth}\" priority 0; }}"
         );
         for (address, network) in addresses {
-            // If the slow path translates some connections to a task, it may also remap the ports of other connections
-            // to that task.
+            // If the slow path translates some connections to a remote task, it may also remap the ports of other
+            // connections to that task. All traffic to such a task therefore stays on the slow path.
             let _ = write!(
                 text,
                 "add rule netdev {FAST_PATH_TABLE} cl_{veth} ip saddr {address} ip daddr @cl_led_{address} accept

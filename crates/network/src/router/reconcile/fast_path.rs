@@ -18,8 +18,8 @@ impl ReconcilerState {
     /// Adds the router's own ruleset changes since `before` to the expected generation, so that they do not look
     /// external.
     fn record_own_changes(&mut self, router: &RouterNetns, before: u32) {
-        if let Some((generation, _)) = &mut self.loaded {
-            let own_changes = router.own_changes.load(Ordering::Relaxed).wrapping_sub(before);
+        if let Some((generation, _)) = &mut self.loaded_ruleset {
+            let own_changes = router.own_change_count.load(Ordering::Relaxed).wrapping_sub(before);
             *generation = generation.wrapping_add(own_changes);
         }
     }
@@ -33,7 +33,7 @@ impl ReconcilerState {
         if !self.fast_path.forwards_to(veth) {
             return Ok(());
         }
-        let before = router.own_changes.load(Ordering::Relaxed);
+        let before = router.own_change_count.load(Ordering::Relaxed);
         let cleared = self.fast_path.clear(router).await;
         self.record_own_changes(router, before);
         cleared
@@ -50,7 +50,7 @@ impl RouterInner {
         if state.is_ruleset_modified(&self.router) {
             state.fast_path = FastPathState::default();
         }
-        let before = self.router.own_changes.load(Ordering::Relaxed);
+        let before = self.router.own_change_count.load(Ordering::Relaxed);
         let closed = state.fast_path.prune(&self.router, next).await;
         state.record_own_changes(&self.router, before);
         closed
@@ -60,20 +60,23 @@ impl RouterInner {
         &self,
         state: &mut ReconcilerState,
     ) -> Result<(), RouterError> {
-        let (Some(desired), Some(base)) = (&state.desired, &state.base) else { return Ok(()) };
+        let (Some(desired), Some(base)) = (&state.desired, &state.base_setup) else {
+            return Ok(());
+        };
         let Some(own) = desired.local_node() else { return Ok(()) };
         let vxlan = SendOnlyVxlan {
             port: self.config.fast_path_port,
             remote_port: self.config.tunnel_port,
             tunnel_source: base.local_addr,
-            is_ipv6: own.underlay.is_ipv6(),
+            is_ipv6: own.underlay_ip.is_ipv6(),
             mtu: own.mtu,
         };
         let direct = base.direct.as_ref().map(|device| device.index);
-        let devices = fast_path::FastPathDevices { vxlan, tunnel: base.tunnel, direct };
+        let devices =
+            fast_path::FastPathDevices { vxlan, tunnel_index: base.tunnel, direct_index: direct };
         let plan = self.fast_path_plan(desired, base);
-        let before = self.router.own_changes.load(Ordering::Relaxed);
-        let opened = state.fast_path.open(&self.router, &self.host, devices, &plan).await;
+        let before = self.router.own_change_count.load(Ordering::Relaxed);
+        let opened = state.fast_path.open(&self.router, &self.host_netlink, devices, &plan).await;
         state.record_own_changes(&self.router, before);
         opened
     }
@@ -83,7 +86,8 @@ impl RouterInner {
         desired: &DesiredRouterState,
         base: &BaseSetup,
     ) -> FastPathPlan {
-        let reachable = base.direct.as_ref().map(|_| self.probes.reachable().borrow().clone());
+        let reachable =
+            base.direct.as_ref().map(|_| self.probes.watch_reachable().borrow().clone());
         FastPathPlan::new(desired, &reachable.unwrap_or_default())
     }
 

@@ -28,16 +28,16 @@ async fn clients_do_not_notice_dead_backends() {
         target_port: 80,
     };
     let backends = vec![refusing, absent, cluster.backend(&alive)];
-    let snapshot = cluster.snapshot(backends);
+    let snapshot = cluster.next_snapshot(backends);
     for worker in &cluster.workers {
-        worker.mesh.set_local("a", unique_loopback());
+        worker.mesh.register_container("a", unique_loopback());
         worker.mesh.apply(snapshot.clone()).await;
     }
     for n in 0..10 {
-        assert_eq!(cluster.backend_name(n % 2).await.unwrap(), "c");
+        assert_eq!(cluster.fetch_backend_name(n % 2).await.unwrap(), "c");
     }
     assert!(cluster.workers[0].mesh.counters().retries.get() > 0);
-    assert_eq!(cluster.workers[0].mesh.counters().failed.get(), 0);
+    assert_eq!(cluster.workers[0].mesh.counters().connect_failures.get(), 0);
 }
 
 #[tokio::test]
@@ -49,10 +49,10 @@ async fn port_without_backends_resets_clients_and_stays_open() {
         let error = with_timeout(stream.read_u8()).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     }
-    assert_eq!(cluster.workers[0].mesh.counters().failed.get(), 3);
+    assert_eq!(cluster.workers[0].mesh.counters().connect_failures.get(), 3);
     let container = cluster.start_container(0, "a").await;
     cluster.publish(&[&container]).await;
-    assert_eq!(cluster.backend_name(0).await.unwrap(), "a");
+    assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
 }
 
 #[tokio::test]
@@ -61,10 +61,10 @@ async fn clients_wait_for_a_restarting_worker() {
     let remote = cluster.start_container(1, "a").await;
     let mesh_addr = SocketAddr::from((unique_loopback(), free_port()));
     let proxied = Backend { node_mesh_addr: mesh_addr, ..cluster.backend(&remote) };
-    let snapshot = cluster.snapshot(vec![proxied]);
+    let snapshot = cluster.next_snapshot(vec![proxied]);
     // At first nothing listens on the mesh address. Once the worker listens, it does not know the task yet.
     cluster.workers[0].mesh.apply(snapshot.clone()).await;
-    let (response, version) = tokio::join!(cluster.backend_name(0), async {
+    let (response, version) = tokio::join!(cluster.fetch_backend_name(0), async {
         wait_until("first dial attempt", || {
             cluster.workers[0].mesh.counters().pool_misses.get() > 0
         })
@@ -72,7 +72,7 @@ async fn clients_wait_for_a_restarting_worker() {
         let (_, frozen) = watch::channel(false);
         spawn_freezable_proxy(mesh_addr, cluster.workers[1].mesh.mesh_addr(), frozen).await;
         wait_until("refusal of the unknown task", || {
-            cluster.workers[1].mesh.counters().refused.get() > 0
+            cluster.workers[1].mesh.counters().peer_refused.get() > 0
         })
         .await;
         cluster.workers[1].mesh.apply(snapshot).await
@@ -85,11 +85,11 @@ async fn refused_connection_is_not_retried() {
     let mut cluster = MeshCluster::new(2).await;
     let container = cluster.start_container(1, "a").await;
     let refusing = Backend { target_port: 1, ..cluster.backend(&container) };
-    let snapshot = cluster.snapshot(vec![refusing]);
+    let snapshot = cluster.next_snapshot(vec![refusing]);
     for worker in [1, 0] {
         cluster.workers[worker].mesh.apply(snapshot.clone()).await;
         assert_eq!(
-            cluster.backend_name(worker).await.unwrap_err().kind(),
+            cluster.fetch_backend_name(worker).await.unwrap_err().kind(),
             ErrorKind::ConnectionReset
         );
         assert_eq!(cluster.workers[worker].mesh.counters().retries.get(), 0);
@@ -99,18 +99,18 @@ async fn refused_connection_is_not_retried() {
 #[tokio::test]
 async fn port_in_use_is_reported_and_opened_once_free() {
     let mut cluster = MeshCluster::new(1).await;
-    let other = TcpListener::bind((cluster.workers[0].addr, cluster.port)).await;
+    let other = TcpListener::bind((cluster.workers[0].addr, cluster.published_port)).await;
     let container = cluster.start_container(0, "a").await;
     cluster.publish(&[&container]).await;
     let mesh = cluster.workers[0].mesh.clone();
     let port = mesh.status().ports[0].clone();
-    assert_eq!((port.published, port.backends), (cluster.port.into(), 1));
+    assert_eq!((port.published, port.backend_count), (cluster.published_port.into(), 1));
     let reason = port.error.unwrap();
     assert!(reason.contains("in use"), "{reason}");
-    assert!(reason.contains(&cluster.port.to_string()), "{reason}");
+    assert!(reason.contains(&cluster.published_port.to_string()), "{reason}");
     drop(other.unwrap());
     wait_until("port opened", || mesh.status().ports[0].error.is_none()).await;
-    assert_eq!(cluster.backend_name(0).await.unwrap(), "a");
+    assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
 }
 
 #[tokio::test]
@@ -126,14 +126,14 @@ async fn container_reset_reaches_the_client_as_reset() {
         }
     });
     let std::net::IpAddr::V4(ip) = addr.ip() else { unreachable!("bound to IPv4") };
-    cluster.workers[0].mesh.set_local("a", ip);
+    cluster.workers[0].mesh.register_container("a", ip);
     let backend = Backend {
         task_id: "a".to_owned(),
         node_id: cluster.workers[0].node_id.clone(),
         node_mesh_addr: cluster.workers[0].mesh.mesh_addr(),
         target_port: addr.port(),
     };
-    let snapshot = cluster.snapshot(vec![backend]);
+    let snapshot = cluster.next_snapshot(vec![backend]);
     for worker in 0..2 {
         cluster.workers[worker].mesh.apply(snapshot.clone()).await;
         let mut stream = cluster.connect(worker).await;
@@ -142,7 +142,7 @@ async fn container_reset_reaches_the_client_as_reset() {
         stream.write_all(b"request").await.unwrap();
         let error = with_timeout(stream.read_u8()).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionReset, "worker {worker}");
-        assert_eq!(cluster.workers[0].mesh.unanswered_count("a"), worker + 1);
+        assert_eq!(cluster.workers[0].mesh.unanswered_connections("a"), worker + 1);
     }
 }
 
@@ -155,8 +155,8 @@ async fn connections_close_when_container_or_node_is_gone() {
     let (mut local, _) = cluster.open_connection(1).await.unwrap();
     cluster.workers[0].mesh.abort_node_connections("node1");
     assert!(with_timeout(remote.read_u8()).await.is_err());
-    assert_eq!(cluster.backend_name(0).await.unwrap(), "a", "a recovered node is used again");
-    cluster.workers[1].mesh.remove_local("a");
+    assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a", "a recovered node is used again");
+    cluster.workers[1].mesh.unregister_container("a");
     assert!(with_timeout(local.read_u8()).await.is_err());
 }
 
@@ -169,28 +169,28 @@ async fn unresponsive_worker_is_avoided_and_its_connections_reset() {
     let proxy_addr = SocketAddr::from((unique_loopback(), free_port()));
     spawn_freezable_proxy(proxy_addr, cluster.workers[1].mesh.mesh_addr(), watch).await;
     let proxied = Backend { node_mesh_addr: proxy_addr, ..cluster.backend(&remote) };
-    let snapshot = cluster.snapshot(vec![cluster.backend(&local), proxied]);
+    let snapshot = cluster.next_snapshot(vec![cluster.backend(&local), proxied]);
     for worker in &cluster.workers {
         worker.mesh.apply(snapshot.clone()).await;
     }
-    assert_eq!(cluster.backend_name(0).await.unwrap(), "a");
+    assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
     let (mut frozen_stream, name) = cluster.open_connection(0).await.unwrap();
     assert_eq!(name, "b");
     frozen.send(true).unwrap();
     for _ in 0..5 {
-        assert_eq!(cluster.backend_name(0).await.unwrap(), "a");
+        assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
     }
     // The worker is now marked as unresponsive, so it is no longer the first choice for any client.
     let retries = cluster.workers[0].mesh.counters().retries.get();
     for _ in 0..5 {
-        assert_eq!(cluster.backend_name(0).await.unwrap(), "a");
+        assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
     }
     assert_eq!(cluster.workers[0].mesh.counters().retries.get(), retries);
     let error = with_timeout(frozen_stream.read_u8()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     frozen.send(false).unwrap();
     with_timeout(async {
-        while cluster.backend_name(0).await.unwrap() != "b" {
+        while cluster.fetch_backend_name(0).await.unwrap() != "b" {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     })
@@ -243,7 +243,7 @@ async fn garbage_on_the_mesh_port_is_rejected() {
         let _ = with_timeout(stream.read_to_end(&mut rest)).await;
     }
     wait_until("all rejected", || mesh.counters().rejected.get() == 4).await;
-    assert_eq!(cluster.backend_name(0).await.unwrap(), "a");
+    assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
 }
 
 #[tokio::test]
@@ -267,7 +267,7 @@ async fn peer_reaches_only_locally_published_backends() {
         let status = with_timeout(stream.read_u8()).await.unwrap();
         assert_eq!(status, expected, "{task}:{target}");
     }
-    assert_eq!(cluster.workers[0].mesh.counters().refused.get(), 4);
+    assert_eq!(cluster.workers[0].mesh.counters().peer_refused.get(), 4);
 }
 
 #[tokio::test]

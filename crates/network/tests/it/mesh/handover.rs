@@ -18,7 +18,7 @@ async fn connection_opened_during_handover_is_served() {
     let old = cluster.workers[0].mesh.clone();
     old.set_port_sharing(true).unwrap();
     let listeners = old.listening_sockets(None, 10).unwrap();
-    let addr = SocketAddr::from((cluster.workers[0].addr, cluster.port));
+    let addr = SocketAddr::from((cluster.workers[0].addr, cluster.published_port));
     let listener = listeners.iter().find(|socket| socket.local_addr().unwrap() == addr).unwrap();
     let listener = listener.try_clone().unwrap();
     // This filter passes only SYN packets, which delays the final ACK of each handshake.
@@ -36,8 +36,8 @@ async fn connection_opened_during_handover_is_served() {
     let tls = Arc::new(IdentityTls::new(&cluster.identity(Role::Worker, "node0")));
     let new = Mesh::start_with_sockets(config, tls, Some(listeners)).await.unwrap();
     let IpAddr::V4(ip) = a.addr.ip() else { unreachable!("bound to IPv4") };
-    new.set_local("a", ip);
-    new.apply(cluster.snapshot(vec![cluster.backend(&a)])).await;
+    new.register_container("a", ip);
+    new.apply(cluster.next_snapshot(vec![cluster.backend(&a)])).await;
     with_timeout(old.drain()).await;
     new.set_port_sharing(false).unwrap();
     SockRef::from(&listener).detach_filter().unwrap();

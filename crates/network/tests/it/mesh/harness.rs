@@ -24,7 +24,7 @@ pub fn unique_loopback() -> Ipv4Addr {
 
 pub struct MeshCluster {
     pub ca: ClusterCa,
-    pub port: u16,
+    pub published_port: u16,
     pub workers: Vec<TestWorker>,
     /// The user ID that may connect to the ingress socket of workers added from now on.
     pub ingress_uid: u32,
@@ -37,7 +37,7 @@ pub struct TestWorker {
     pub addr: Ipv4Addr,
     pub mesh: Mesh,
     /// Path of the worker's ingress socket.
-    pub ingress: PathBuf,
+    pub ingress_socket: PathBuf,
 }
 
 /// A server that sends its name, echoes its input, and sends `bye` after the client's EOF.
@@ -71,7 +71,7 @@ impl MeshCluster {
             (nix::unistd::geteuid().as_raw(), tempfile::tempdir().unwrap());
         let mut cluster = MeshCluster {
             ca,
-            port: free_port(),
+            published_port: free_port(),
             workers: Vec::new(),
             ingress_uid,
             socket_dir,
@@ -93,7 +93,7 @@ impl MeshCluster {
         config.ingress = Some(IngressSocket { path: ingress.clone(), uid: self.ingress_uid });
         let tls = Arc::new(IdentityTls::new(&self.identity(Role::Worker, &node_id)));
         let mesh = Mesh::start(config, tls).await.unwrap();
-        self.workers.push(TestWorker { node_id, addr, mesh, ingress });
+        self.workers.push(TestWorker { node_id, addr, mesh, ingress_socket: ingress });
     }
 
     pub fn identity(&self, role: Role, node_id: &str) -> TlsIdentity {
@@ -112,7 +112,7 @@ impl MeshCluster {
         let accepted = Arc::new(AtomicUsize::new(0));
         let task = tokio::spawn(serve(listener, task_id.to_owned(), accepted.clone()));
         let IpAddr::V4(ip) = addr.ip() else { unreachable!("bound to IPv4") };
-        self.workers[worker].mesh.set_local(task_id, ip);
+        self.workers[worker].mesh.register_container(task_id, ip);
         TestContainer {
             task_id: task_id.to_owned(),
             worker,
@@ -132,12 +132,12 @@ impl MeshCluster {
         }
     }
 
-    pub fn snapshot(&mut self, backends: Vec<Backend>) -> Arc<Endpoints> {
+    pub fn next_snapshot(&mut self, backends: Vec<Backend>) -> Arc<Endpoints> {
         self.version += 1;
         Arc::new(Endpoints {
             version: self.version,
             ports: vec![PublishedPort {
-                published: self.port,
+                published: self.published_port,
                 protocol: PortProtocol::Tcp,
                 source: ClientAddressMode::Visitor,
                 service_id: "service".to_owned(),
@@ -151,19 +151,19 @@ impl MeshCluster {
     /// Publishes the containers on every worker.
     pub async fn publish(&mut self, containers: &[&TestContainer]) {
         let backends = containers.iter().map(|c| self.backend(c)).collect();
-        let snapshot = self.snapshot(backends);
+        let snapshot = self.next_snapshot(backends);
         for worker in &self.workers {
             worker.mesh.apply(snapshot.clone()).await;
         }
     }
 
     pub async fn connect(&self, worker: usize) -> TcpStream {
-        let addr = (self.workers[worker].addr, self.port);
+        let addr = (self.workers[worker].addr, self.published_port);
         TcpStream::connect(addr).await.unwrap()
     }
 
     /// Connects to the published port, and returns the name of the backend that responds.
-    pub async fn backend_name(&self, worker: usize) -> std::io::Result<String> {
+    pub async fn fetch_backend_name(&self, worker: usize) -> std::io::Result<String> {
         Ok(self.open_connection(worker).await?.1)
     }
 

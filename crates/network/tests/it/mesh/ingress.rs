@@ -15,7 +15,7 @@ use super::harness::{MeshCluster, unique_loopback, wait_until, with_timeout};
 /// ingress.
 async fn apply_routes(cluster: &mut MeshCluster, backends: Vec<Backend>, published: Vec<Backend>) {
     let routed = vec![RoutedPort { service_id: "service".to_owned(), backends }];
-    let snapshot = Endpoints { routed, ..Arc::unwrap_or_clone(cluster.snapshot(published)) };
+    let snapshot = Endpoints { routed, ..Arc::unwrap_or_clone(cluster.next_snapshot(published)) };
     for (index, worker) in cluster.workers.iter().enumerate() {
         worker
             .mesh
@@ -27,7 +27,7 @@ async fn apply_routes(cluster: &mut MeshCluster, backends: Vec<Backend>, publish
 /// Connects to a task through the ingress socket, and checks the name that the task sends.
 async fn connect_task(cluster: &MeshCluster, task: &str, port: u16) -> io::Result<TaskStream> {
     let mut stream =
-        with_timeout(TaskStream::connect(&cluster.workers[0].ingress, task, port)).await?;
+        with_timeout(TaskStream::connect(&cluster.workers[0].ingress_socket, task, port)).await?;
     let mut name = vec![0; task.len() + 1];
     with_timeout(stream.read_exact(&mut name)).await?;
     assert_eq!(name, format!("{task}\n").as_bytes());
@@ -42,7 +42,7 @@ async fn ingress_reaches_local_and_remote_default_ports() {
     let backends = tasks.iter().map(|task| Backend { target_port: 0, ..cluster.backend(task) });
     let backends = backends.collect();
     apply_routes(&mut cluster, backends, Vec::new()).await;
-    assert!(!cluster.workers[1].ingress.exists(), "worker 1 serves no routes");
+    assert!(!cluster.workers[1].ingress_socket.exists(), "worker 1 serves no routes");
     for task in &tasks {
         let mesh = &cluster.workers[task.worker].mesh;
         assert!(
@@ -116,7 +116,7 @@ async fn removed_task_resets_the_ingress_connection() {
         let backends = vec![cluster.backend(&task)];
         apply_routes(&mut cluster, backends, Vec::new()).await;
         let mut stream = connect_task(&cluster, "a", task.addr.port()).await.unwrap();
-        cluster.workers[worker].mesh.remove_local("a");
+        cluster.workers[worker].mesh.unregister_container("a");
         let error = with_timeout(stream.read_u8()).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionReset, "on worker {worker}");
     }

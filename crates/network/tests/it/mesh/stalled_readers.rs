@@ -46,14 +46,14 @@ async fn spawn_container(
         }
     });
     let IpAddr::V4(ip) = addr.ip() else { unreachable!("bound to IPv4") };
-    cluster.workers[0].mesh.set_local("a", ip);
+    cluster.workers[0].mesh.register_container("a", ip);
     let backend = cluster_network::Backend {
         task_id: "a".to_owned(),
         node_id: cluster.workers[0].node_id.clone(),
         node_mesh_addr: cluster.workers[0].mesh.mesh_addr(),
         target_port: addr.port(),
     };
-    let snapshot = cluster.snapshot(vec![backend]);
+    let snapshot = cluster.next_snapshot(vec![backend]);
     for worker in &cluster.workers {
         worker.mesh.apply(snapshot.clone()).await;
     }

@@ -26,7 +26,7 @@ async fn sequential_clients_are_balanced_round_robin() {
     for worker in 0..3 {
         let mut responses = Vec::new();
         for _ in 0..6 {
-            responses.push(cluster.backend_name(worker).await.unwrap());
+            responses.push(cluster.fetch_backend_name(worker).await.unwrap());
         }
         assert_eq!(responses, ["a", "b", "a", "b", "a", "b"], "on worker {worker}");
     }
@@ -98,7 +98,7 @@ async fn two_hundred_concurrent_connections_lose_no_data() {
         assert_eq!(container.accepted.load(Ordering::SeqCst), 100);
     }
     let counters = cluster.workers[0].mesh.counters();
-    assert_eq!((counters.connected.get(), counters.failed.get()), (100, 0));
+    assert_eq!((counters.connected.get(), counters.connect_failures.get()), (100, 0));
     // Clients may see the close before the counters are updated.
     let counted = || cluster.workers[0].mesh.counters().bytes_in.get();
     wait_until("all bytes to be counted", || counted() == 100 * 100_000).await;
@@ -112,7 +112,7 @@ async fn pooled_connection_is_used_when_available() {
     let mesh = &cluster.workers[0].mesh;
     // The pool fills in the background, so early clients may miss it.
     for _ in 0..100 {
-        cluster.backend_name(0).await.unwrap();
+        cluster.fetch_backend_name(0).await.unwrap();
         if mesh.counters().pool_hits.get() >= 5 {
             return;
         }
@@ -128,7 +128,7 @@ async fn removed_backend_gets_no_new_connections() {
         let a = cluster.start_container(0, "a").await;
         let b = cluster.start_container(1, "b").await;
         cluster.publish(&[&a, &b]).await;
-        let without_b = cluster.snapshot(vec![cluster.backend(&a)]);
+        let without_b = cluster.next_snapshot(vec![cluster.backend(&a)]);
         let cluster = Arc::new(cluster);
         let running = Arc::new(AtomicBool::new(true));
         let clients: Vec<_> = (0..8)
@@ -136,7 +136,10 @@ async fn removed_backend_gets_no_new_connections() {
                 let (cluster, running) = (cluster.clone(), running.clone());
                 tokio::spawn(async move {
                     while running.load(Ordering::SeqCst) {
-                        cluster.backend_name(n % 2).await.expect("a client lost its connection");
+                        cluster
+                            .fetch_backend_name(n % 2)
+                            .await
+                            .expect("a client lost its connection");
                     }
                 })
             })
@@ -152,14 +155,14 @@ async fn removed_backend_gets_no_new_connections() {
         for client in clients {
             client.await.unwrap();
         }
-        // A connection the kernel had completed may still have been waiting to
-        // be accepted, which is why the container's own count is read twice.
+        // Each of the eight clients may have had one connection in the container's accept queue when the snapshot was
+        // applied, so the count may still grow by that much.
         let after = b.accepted.load(Ordering::SeqCst);
         assert!(after - at_apply <= 8, "{at_apply} then {after}");
         let settled = b.accepted.load(Ordering::SeqCst);
         for _ in 0..10 {
-            assert_eq!(cluster.backend_name(0).await.unwrap(), "a");
-            assert_eq!(cluster.backend_name(1).await.unwrap(), "a");
+            assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
+            assert_eq!(cluster.fetch_backend_name(1).await.unwrap(), "a");
         }
         assert_eq!(b.accepted.load(Ordering::SeqCst), settled);
     }
@@ -202,7 +205,8 @@ async fn unpublished_port_closes_but_keeps_open_connections() {
     let empty = Endpoints { version: 9, ..Endpoints::default() };
     let mesh = &cluster.workers[0].mesh;
     assert_eq!(mesh.apply(Arc::new(empty)).await, 9);
-    let refused = tokio::net::TcpStream::connect((cluster.workers[0].addr, cluster.port)).await;
+    let refused =
+        tokio::net::TcpStream::connect((cluster.workers[0].addr, cluster.published_port)).await;
     assert_eq!(refused.map_err(|error| error.kind()).err(), Some(ErrorKind::ConnectionRefused));
     assert!(mesh.status().ports.is_empty());
     stream.write_all(b"x").await.unwrap();
@@ -226,11 +230,11 @@ async fn leaving_node_drains_and_refuses_connections() {
         async move { mesh.drain().await }
     });
     wait_until("the port to close", || {
-        std::net::TcpStream::connect((cluster.workers[1].addr, cluster.port)).is_err()
+        std::net::TcpStream::connect((cluster.workers[1].addr, cluster.published_port)).is_err()
     })
     .await;
     for _ in 0..20 {
-        assert_eq!(cluster.backend_name(0).await.unwrap(), "stays");
+        assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "stays");
     }
     stream.write_all(b"still here").await.unwrap();
     let mut response = [0; 10];
@@ -247,7 +251,7 @@ async fn leaving_node_drains_and_refuses_connections() {
 async fn no_request_is_lost_when_a_worker_exits() {
     let mut cluster = MeshCluster::new(1).await;
     let staying_task = cluster.start_container(0, "stays").await;
-    let entry_addr = (cluster.workers[0].addr, cluster.port);
+    let entry_addr = (cluster.workers[0].addr, cluster.published_port);
     for _ in 0..40 {
         cluster.add_worker(short_timeouts()).await;
         let leaving_task = cluster.start_container(1, "leaves").await;
@@ -260,8 +264,8 @@ async fn no_request_is_lost_when_a_worker_exits() {
         wait_until("requests flow", || completed.load(Ordering::Relaxed) > 40).await;
         let leaving_worker = cluster.workers.pop().unwrap();
         with_timeout(leaving_worker.mesh.drain()).await;
-        // This sleep stands for the rest of a process's shutdown, and waits for no condition. The client's sleep below
-        // keeps requests open long enough to be interrupted, so together they expose a lost request.
+        // This sleep simulates the rest of a process's shutdown; it waits for no condition. The sleep in `request_loop`
+        // keeps each request open for as long, so a request that `drain` missed is interrupted by the drop below.
         sleep(Duration::from_millis(5)).await;
         drop(leaving_worker);
         let before = completed.load(Ordering::Relaxed);
@@ -294,9 +298,9 @@ async fn request_loop(
 async fn older_snapshot_is_ignored() {
     let mut cluster = MeshCluster::new(1).await;
     let container = cluster.start_container(0, "a").await;
-    let old = cluster.snapshot(vec![]);
+    let old = cluster.next_snapshot(vec![]);
     cluster.publish(&[&container]).await;
     let mesh = &cluster.workers[0].mesh;
     assert_eq!(mesh.apply(old).await, 2);
-    assert_eq!(cluster.backend_name(0).await.unwrap(), "a");
+    assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
 }

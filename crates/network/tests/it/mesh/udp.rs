@@ -20,7 +20,7 @@ async fn spawn_server(
     let ip = unique_loopback();
     let socket = UdpSocket::bind((ip, 0)).await.unwrap();
     let worker = &cluster.workers[worker];
-    worker.mesh.set_local(name, ip);
+    worker.mesh.register_container(name, ip);
     let backend = Backend {
         task_id: name.to_owned(),
         node_id: worker.node_id.clone(),
@@ -40,7 +40,7 @@ async fn spawn_server(
 
 async fn publish(cluster: &MeshCluster, version: u64, backends: &[&Backend]) {
     let port = PublishedPort {
-        published: cluster.port,
+        published: cluster.published_port,
         protocol: PortProtocol::Udp,
         source: ClientAddressMode::Visitor,
         service_id: "s".to_owned(),
@@ -55,7 +55,7 @@ async fn publish(cluster: &MeshCluster, version: u64, backends: &[&Backend]) {
 
 async fn connect_client(cluster: &MeshCluster, worker: usize) -> UdpSocket {
     let socket = UdpSocket::bind((unique_loopback(), 0)).await.unwrap();
-    let to = SocketAddr::from((cluster.workers[worker].addr, cluster.port));
+    let to = SocketAddr::from((cluster.workers[worker].addr, cluster.published_port));
     socket.connect(to).await.unwrap();
     socket
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use cluster_identity::Role;
-use cluster_network::mesh::{IdentityTls, Mesh, MeshConfig, connect_worker};
+use cluster_network::mesh::{IdentityTls, Mesh, MeshConfig, connect_for_volume_data};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixListener;
 
@@ -18,9 +18,10 @@ async fn worker_receives_the_sender_node_id() {
     let socket = dir.path().join("worker");
     let worker = UnixListener::bind(&socket).unwrap();
     let mut config = MeshConfig::new("node0", SocketAddr::from((unique_loopback(), 0)));
-    (config.worker_socket, config.sends_peer_id) = (Some(socket), true);
+    (config.volume_data_socket, config.sends_peer_id) = (Some(socket), true);
     let mesh = Mesh::start(config, Arc::new(tls("node0"))).await.unwrap();
-    let mut sender = connect_worker(&tls("node7"), "node0", mesh.mesh_addr()).await.unwrap();
+    let mut sender =
+        connect_for_volume_data(&tls("node7"), "node0", mesh.mesh_addr()).await.unwrap();
     sender.write_all(b"data\n").await.unwrap();
     sender.flush().await.unwrap();
     let (stream, _) = with_timeout(worker.accept()).await.unwrap();

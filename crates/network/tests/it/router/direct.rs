@@ -8,7 +8,7 @@ use std::time::Duration;
 use cluster_network::router::DesiredRouterState;
 use cluster_network::router::direct::{DirectDevice, DirectPathError, NicError, ProbeRunner};
 
-use super::harness::{RouterCluster, add_switch_host, fetch, serve, with_netns};
+use super::harness::{RouterCluster, add_switch_host, fetch, serve_greeting, with_netns};
 use crate::netns::{HANG_TIMEOUT, on_test_host, sh};
 
 type HostSet = BTreeSet<Ipv4Addr>;
@@ -52,10 +52,10 @@ async fn start_all_probes(cluster: &RouterCluster) -> Vec<ProbeRunner> {
 
 /// Waits until exactly the expected hosts are reachable.
 async fn wait_for_reachable(probes: &ProbeRunner, expected: &HostSet) {
-    let mut reachable = probes.reachable();
+    let mut reachable = probes.watch_reachable();
     let result = reachable.wait_for(|reachable| reachable == expected);
     let result = tokio::time::timeout(HANG_TIMEOUT, result).await;
-    assert!(result.is_ok(), "{:?} instead of {expected:?}", probes.reachable().borrow());
+    assert!(result.is_ok(), "{:?} instead of {expected:?}", probes.watch_reachable().borrow());
 }
 
 fn in_router(cluster: &RouterCluster, number: u8, command: &str) -> String {
@@ -116,7 +116,7 @@ fn direct_device_carries_task_traffic() {
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
         let _probes = start_all_probes(&cluster).await;
-        serve(&b, 80, 1 << 20).await;
+        serve_greeting(&b, 80, 1 << 20).await;
         forward_directly(&cluster, 1, "10.1.1.2", "10.1.2.3", "192.0.2.2");
         forward_directly(&cluster, 2, "10.1.2.3", "10.1.1.2", "192.0.2.1");
         let response = fetch(&a, Ipv4Addr::new(10, 1, 2, 3), 80).await.unwrap();
@@ -150,8 +150,8 @@ fn non_members_and_older_workers_stay_unreachable() {
         wait_for_reachable(&first, &host_set([2])).await;
         wait_for_reachable(&second, &host_set([1])).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert_eq!(*third.reachable().borrow(), HostSet::new());
-        assert_eq!(*first.reachable().borrow(), host_set([2]));
+        assert_eq!(*third.watch_reachable().borrow(), HostSet::new());
+        assert_eq!(*first.watch_reachable().borrow(), host_set([2]));
     });
 }
 
@@ -182,7 +182,7 @@ fn direct_path_recovers_after_nic_replacement() {
         assert!(new.is_new);
         // Reachability over the old device does not carry over to the new device.
         probes[0].set_device(Some(&new), &host_set([2]));
-        assert_eq!(*probes[0].reachable().borrow(), HostSet::new());
+        assert_eq!(*probes[0].watch_reachable().borrow(), HostSet::new());
         wait_for_reachable(&probes[0], &host_set([2])).await;
         wait_for_reachable(&probes[1], &host_set([1])).await;
     });
@@ -199,13 +199,13 @@ fn restarted_prober_keeps_reachable_peers() {
         drop(probes.remove(1));
         let restarted =
             start_probes(&cluster, 1, &cluster.desired_state(0), &host_set([2, 3])).await;
-        let mut reachable = restarted.reachable();
+        let mut reachable = restarted.watch_reachable();
         assert_eq!(*reachable.borrow_and_update(), host_set([2, 3]));
         // Node 3 has stopped, while node 2 still responds.
         wait_for_reachable(&restarted, &host_set([2])).await;
         reachable.borrow_and_update();
         let changed = tokio::time::timeout(Duration::from_secs(5), reachable.changed()).await;
-        assert!(changed.is_err(), "{:?}", restarted.reachable().borrow());
+        assert!(changed.is_err(), "{:?}", restarted.watch_reachable().borrow());
     });
 }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use cluster_network::Router;
 use cluster_network::dns::{
     ConnectOutcome, DnsAttachment, DnsClient, DnsDirectory, DnsResolver, DnsService, DnsTask,
-    check_name, resolv_conf,
+    check_connectivity, resolv_conf,
 };
 use cluster_network::router::RouterConfig;
 use hickory_proto::op::{Message, Query, ResponseCode};
@@ -18,7 +18,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType, rdata::A};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns};
 
-use super::harness::{RouterCluster, fetch, fetch_expecting_failure, serve, with_netns};
+use super::harness::{RouterCluster, fetch, fetch_expecting_failure, serve_greeting, with_netns};
 use crate::netns::{HANG_TIMEOUT, on_test_host, run_in_netns, sh};
 
 /// The longest query timeout that libc supports. A lookup takes this long only if a query gets no response.
@@ -103,7 +103,7 @@ fn task_resolves_and_reaches_remote_service() {
         let web = cluster.add_task(1, "web", 2, &[1]).await;
         let other_network = cluster.add_task(1, "stranger", 3, &[2]).await;
         let db = cluster.add_task(2, "db", 4, &[1]).await;
-        serve(&db, 5432, 0).await;
+        serve_greeting(&db, 5432, 0).await;
         cluster.services.insert([10, 1, 200, 1].into(), vec![[10, 1, 2, 4].into()]);
         cluster.apply().await;
         let many: Vec<[u8; 4]> = (1..=60).map(|last| [10, 1, 2, last]).collect();
@@ -136,7 +136,7 @@ fn mtu_black_hole_is_detected_and_fixed_by_lower_mtu() {
         let mut cluster = RouterCluster::new(&dir, 2).await;
         let web = cluster.add_task(1, "web", 2, &[1]).await;
         let db = cluster.add_task(2, "db", 4, &[1]).await;
-        serve(&db, 5432, 100_000).await;
+        serve_greeting(&db, 5432, 100_000).await;
         let resolver =
             spawn_resolver(&cluster.hosts[0].netns, &cluster.hosts[0].router, "/none".into());
         resolver.set_directory(DnsDirectory {
@@ -144,7 +144,7 @@ fn mtu_black_hole_is_detected_and_fixed_by_lower_mtu() {
             askers: dns_clients(&[([10, 1, 1, 2], "1")]),
             ..DnsDirectory::default()
         });
-        let check = async || check_name(&web, "db", Some(5432)).await.unwrap().tasks[0].1;
+        let check = async || check_connectivity(&web, "db", Some(5432)).await.unwrap().tasks[0].1;
         assert_eq!(check().await, ConnectOutcome::Accepted);
         // Both hosts keep sending up to 1500 bytes, and get no ICMP error for oversized packets.
         sh("ip link set port2 mtu 1400");

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::harness::{
-    RouterCluster, assert_refused, fetch, fetch_expecting_failure, serve, serve_at, with_netns,
+    RouterCluster, assert_refused, fetch, fetch_expecting_failure, serve_greeting,
+    serve_greeting_at, with_netns,
 };
 use crate::netns::{HANG_TIMEOUT, on_test_host, run_in_netns, sh};
 
@@ -46,10 +47,10 @@ fn was_captured(capture: &mut Socket, text: &str) -> bool {
 #[test]
 fn encrypted_network_shows_no_plaintext_on_the_wire() {
     on_test_host(|dir| async move {
-        let mut cluster = RouterCluster::encrypted(&dir, 2).await;
+        let mut cluster = RouterCluster::with_encryption(&dir, 2).await;
         let a = cluster.add_task(1, "a", 2, &[1, 2]).await;
         let b = cluster.add_task(2, "b", 3, &[1, 2]).await;
-        serve(&b, 80, 100_000).await;
+        serve_greeting(&b, 80, 100_000).await;
         let mut capture = open_capture();
         let secret = fetch_with_retry(&a, [10, 1, 2, 3]).await;
         assert!(secret.starts_with("10.1.1.2 asked 10.1.2.3\n") && secret.len() > 100_000);
@@ -64,10 +65,10 @@ fn encrypted_network_shows_no_plaintext_on_the_wire() {
 #[test]
 fn plaintext_packet_for_encrypted_network_is_dropped() {
     on_test_host(|dir| async move {
-        let mut cluster = RouterCluster::encrypted(&dir, 2).await;
+        let mut cluster = RouterCluster::with_encryption(&dir, 2).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        serve(&a, 80, 0).await;
+        serve_greeting(&a, 80, 0).await;
         fetch_with_retry(&b, [10, 1, 1, 2]).await;
         // Make the second host send through the VXLAN tunnel, as it does for unencrypted networks.
         let router = dir.join("r2").display().to_string();
@@ -99,10 +100,10 @@ fn plaintext_packet_for_encrypted_network_is_dropped() {
 #[test]
 fn deleted_wireguard_device_is_recreated() {
     on_test_host(|dir| async move {
-        let mut cluster = RouterCluster::encrypted(&dir, 2).await;
+        let mut cluster = RouterCluster::with_encryption(&dir, 2).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        serve(&b, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
         fetch_with_retry(&a, [10, 1, 2, 3]).await;
         let router = dir.join("r1").display().to_string();
         let device = || sh(&format!("nsenter --net={router} ip -o link show wireguard || true"));
@@ -144,7 +145,7 @@ fn deleted_wireguard_device_is_recreated() {
 #[test]
 fn encryption_failure_is_reported_with_its_reason() {
     on_test_host(|dir| async move {
-        let mut cluster = RouterCluster::encrypted(&dir, 1).await;
+        let mut cluster = RouterCluster::with_encryption(&dir, 1).await;
         let netns = cluster.hosts[0].netns.clone();
         let port_occupant = run_in_netns(&netns, || UdpSocket::bind("0.0.0.0:7103").unwrap()).await;
         cluster.add_task(1, "a", 2, &[1]).await;
@@ -168,15 +169,15 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
 #[test]
 fn encryption_works_over_an_ipv6_underlay() {
     on_test_host(|dir| async move {
-        let mut cluster = RouterCluster::encrypted(&dir, 2).await;
+        let mut cluster = RouterCluster::with_encryption(&dir, 2).await;
         cluster.use_ipv6_underlay();
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        serve(&b, 80, 1 << 20).await;
+        serve_greeting(&b, 80, 1 << 20).await;
         assert!(fetch_with_retry(&a, [10, 1, 2, 3]).await.len() > 1 << 20);
         // Tasks have IPv6 addresses only if their network does.
         let prefix = cluster.enable_ipv6().await;
-        serve_at(&b, (Ipv6Addr::UNSPECIFIED, 81).into(), 1 << 20).await;
+        serve_greeting_at(&b, (Ipv6Addr::UNSPECIFIED, 81).into(), 1 << 20).await;
         let response = fetch(&a, prefix.embed([10, 1, 2, 3].into()), 81).await;
         assert!(response.unwrap().len() > 1 << 20);
     });
@@ -185,7 +186,7 @@ fn encryption_works_over_an_ipv6_underlay() {
 #[test]
 fn host_behind_nat_is_reached_at_its_source_address() {
     on_test_host(|dir| async move {
-        let mut cluster = RouterCluster::encrypted(&dir, 2).await;
+        let mut cluster = RouterCluster::with_encryption(&dir, 2).await;
         // No host has the advertised address. The second host initiates the handshake from its real address.
         cluster.advertise(|number| [192, 0, 2, if number == 2 { 102 } else { 1 }].into());
         // Hosts with keepalived set this. It allows binding any address, including one that only the NAT gateway has.
@@ -193,7 +194,7 @@ fn host_behind_nat_is_reached_at_its_source_address() {
         run_in_netns(&second, || sh("echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind")).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        serve(&b, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
         fetch_with_retry(&a, [10, 1, 2, 3]).await;
         // The second host sends nothing by itself for many seconds, so a resync must keep its learned endpoint.
         for _ in 0..3 {
@@ -215,12 +216,12 @@ fn host_behind_nat_is_reached_at_its_source_address() {
 #[test]
 fn encryption_works_with_a_secondary_advertised_address() {
     on_test_host(|dir| async move {
-        let mut cluster = RouterCluster::encrypted(&dir, 2).await;
+        let mut cluster = RouterCluster::with_encryption(&dir, 2).await;
         cluster.add_underlay_addresses(|number| [192, 0, 2, 100 + number].into());
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        serve(&a, 80, 0).await;
-        serve(&b, 80, 0).await;
+        serve_greeting(&a, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
         fetch_with_retry(&a, [10, 1, 2, 3]).await;
         cluster.resync().await;
         fetch(&b, [10, 1, 1, 2], 80).await.unwrap();
@@ -230,11 +231,11 @@ fn encryption_works_with_a_secondary_advertised_address() {
 #[test]
 fn rotated_key_works_once_peers_receive_it() {
     on_test_host(|dir| async move {
-        let mut cluster = RouterCluster::encrypted(&dir, 2).await;
+        let mut cluster = RouterCluster::with_encryption(&dir, 2).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        serve(&a, 80, 0).await;
-        serve(&b, 80, 0).await;
+        serve_greeting(&a, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
         fetch_with_retry(&a, [10, 1, 2, 3]).await;
         cluster.rekey(2).await;
         fetch_with_retry(&b, [10, 1, 1, 2]).await;

@@ -9,7 +9,7 @@ use cluster_network::Router;
 use socket2::{Domain, Socket, Type};
 
 use super::harness::{
-    RouterCluster, assert_refused, is_alive, is_dead, open_echo_stream, serve, with_netns,
+    RouterCluster, assert_refused, is_alive, is_dead, open_echo_stream, serve_greeting, with_netns,
 };
 use crate::netns::{HANG_TIMEOUT, on_test_host, run_in_netns, sh};
 
@@ -40,7 +40,7 @@ async fn add_tasks(
     let b = cluster.add_task(2, "b", 3, &[1]).await;
     cluster.services.insert(SERVICE, vec![TASK]);
     cluster.apply().await;
-    serve(&b, 80, 0).await;
+    serve_greeting(&b, 80, 0).await;
     (cluster, a, b)
 }
 
@@ -102,7 +102,7 @@ async fn wait_for_direct(cluster: &RouterCluster, expected: bool) {
 #[test]
 fn direct_path_fails_over_to_tunnel_and_back() {
     on_test_host(|dir| async move {
-        let (cluster, a, _) = add_tasks(RouterCluster::direct(&dir, 2).await).await;
+        let (cluster, a, _) = add_tasks(RouterCluster::with_direct_path(&dir, 2).await).await;
         let mut streams =
             [open_echo_stream(&a, TASK, 80).await, open_echo_stream(&a, SERVICE, 80).await];
         wait_for_direct(&cluster, true).await;
@@ -169,7 +169,7 @@ fn server_first_protocol_works_through_a_service() {
 fn worker_restart_breaks_no_connection() {
     on_test_host(|dir| async move {
         let (mut cluster, a, b) = two_host_cluster(&dir).await;
-        serve(&a, 80, 0).await;
+        serve_greeting(&a, 80, 0).await;
         let mut streams =
             [open_echo_stream(&a, TASK, 80).await, open_echo_stream(&a, SERVICE, 80).await];
         for host in [1, 2, 1, 2] {
@@ -195,7 +195,7 @@ fn fast_path_closes_when_task_or_node_is_removed() {
     on_test_host(|dir| async move {
         let (mut cluster, a, b) = two_host_cluster(&dir).await;
         let c = cluster.add_task(2, "c", 4, &[1]).await;
-        serve(&c, 80, 0).await;
+        serve_greeting(&c, 80, 0).await;
         let mut stream = open_echo_stream(&a, TASK, 80).await;
         let mut other = open_echo_stream(&a, [10, 1, 2, 4], 80).await;
         cluster.hosts[1].tasks.remove("b");

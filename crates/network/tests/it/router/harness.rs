@@ -23,7 +23,7 @@ pub struct RouterCluster {
     pub networks: BTreeMap<String, RouterNetwork>,
     pub services: BTreeMap<Ipv4Addr, Vec<Ipv4Addr>>,
     /// Returns the advertised address of the host with this number.
-    underlay: fn(u8) -> IpAddr,
+    underlay_ip: fn(u8) -> IpAddr,
     /// Each host's encryption settings. Empty if the hosts do not encrypt.
     encryption: Vec<EncryptionConfig>,
     direct: bool,
@@ -53,17 +53,19 @@ impl RouterCluster {
     }
 
     /// Like [`RouterCluster::new`], but network `1` is encrypted with the available WireGuard implementation.
-    pub async fn encrypted(dir: &Path, host_count: u8) -> Self {
+    pub async fn with_encryption(dir: &Path, host_count: u8) -> Self {
         // `wireguard-go` creates its sockets in a fixed directory, so the test needs its own `/run`.
         mount(None::<&str>, "/run", Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
-        let encrypter =
-            router::detect_encrypter().unwrap().expect("WireGuard in the kernel, or wireguard-go");
-        let encryption = |_| EncryptionConfig { encrypter, key: PrivateKey::generate().unwrap() };
+        let encrypter = router::detect_wireguard_backend()
+            .unwrap()
+            .expect("WireGuard in the kernel, or wireguard-go");
+        let encryption =
+            |_| EncryptionConfig { backend: encrypter, key: PrivateKey::generate().unwrap() };
         Self::build(dir, host_count, (0..host_count).map(encryption).collect()).await
     }
 
     /// Like [`RouterCluster::new`], but with the direct path enabled.
-    pub async fn direct(dir: &Path, host_count: u8) -> Self {
+    pub async fn with_direct_path(dir: &Path, host_count: u8) -> Self {
         let mut cluster = Self::new(dir, 0).await;
         cluster.direct = true;
         for number in 1..=host_count {
@@ -88,7 +90,7 @@ impl RouterCluster {
             hosts: Vec::new(),
             networks: networks.into(),
             services: BTreeMap::new(),
-            underlay: |number| Ipv4Addr::new(192, 0, 2, number).into(),
+            underlay_ip: |number| Ipv4Addr::new(192, 0, 2, number).into(),
             encryption,
             direct: false,
         };
@@ -105,12 +107,12 @@ impl RouterCluster {
             let options = if address.is_ipv6() { "/64 dev eth0 nodad" } else { "/24 dev eth0" };
             sh(&format!("nsenter --net={netns} ip addr add {address}{options}"));
         }
-        self.underlay = underlay;
+        self.underlay_ip = underlay;
     }
 
     /// Advertises these addresses without assigning them to the hosts, as if the hosts were behind NAT.
     pub fn advertise(&mut self, underlay: fn(u8) -> IpAddr) {
-        self.underlay = underlay;
+        self.underlay_ip = underlay;
     }
 
     /// Rotates a host's private key, and applies the new public key on all hosts.
@@ -178,16 +180,19 @@ impl RouterCluster {
         let node = |(number, host): (usize, &TestHost)| {
             let last_octet = u8::try_from(number + 1).unwrap();
             let block = |net| format!("10.{net}.{last_octet}.0/24").parse().unwrap();
-            let underlay = (self.underlay)(last_octet);
+            let underlay = (self.underlay_ip)(last_octet);
             let blocks = (1..4).map(block).collect();
-            let key = self.encryption.get(number).map(|config| config.key.public());
-            (name(number), RouterNode { underlay, mtu: host.mtu, blocks, key })
+            let key = self.encryption.get(number).map(|config| config.key.public_key());
+            (
+                name(number),
+                RouterNode { underlay_ip: underlay, mtu: host.mtu, blocks, public_key: key },
+            )
         };
         DesiredRouterState {
             node: name(host),
             nodes: self.hosts.iter().enumerate().map(node).collect(),
             networks: self.networks.clone(),
-            pool: Vec::new(),
+            address_pool: Vec::new(),
             tasks: self.hosts[host].tasks.clone(),
             services: self
                 .services
@@ -247,11 +252,11 @@ pub fn add_switch_host(dir: &Path, name: &str, number: u8) -> PathBuf {
 }
 
 /// Listens in a task. Each client receives a greeting with its own and the server's address, followed by `bytes` bytes.
-pub async fn serve(netns: &Path, port: u16, bytes: usize) {
-    serve_at(netns, (Ipv4Addr::UNSPECIFIED, port).into(), bytes).await;
+pub async fn serve_greeting(netns: &Path, port: u16, bytes: usize) {
+    serve_greeting_at(netns, (Ipv4Addr::UNSPECIFIED, port).into(), bytes).await;
 }
 
-pub async fn serve_at(netns: &Path, address: SocketAddr, bytes: usize) {
+pub async fn serve_greeting_at(netns: &Path, address: SocketAddr, bytes: usize) {
     let bind = move || TcpListener::bind(address);
     let listener = run_in_netns(netns, bind).await.unwrap();
     std::thread::spawn(move || {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use cluster_network::NetworkNotice;
 
-use super::harness::{RouterCluster, fetch, serve, with_netns};
+use super::harness::{RouterCluster, fetch, serve_greeting, with_netns};
 use crate::firewall::suggested_command;
 use crate::firewall_fixtures::{FirewallKind, TestFirewall};
 use crate::netns::{on_test_host, run_in_netns};
@@ -27,10 +27,10 @@ async fn assert_suggested_commands_work(
     dir: &Path,
     start_firewall: impl FnOnce() -> Option<TestFirewall>,
 ) {
-    let mut cluster = RouterCluster::encrypted(dir, 2).await;
+    let mut cluster = RouterCluster::with_encryption(dir, 2).await;
     let a = cluster.add_task(1, "a", 2, &[1, 2]).await;
     let b = cluster.add_task(2, "b", 3, &[1, 2]).await;
-    serve(&a, 80, 0).await;
+    serve_greeting(&a, 80, 0).await;
     let host_netns = cluster.hosts[0].netns.clone();
     let _mesh =
         run_in_netns(&host_netns, || TcpListener::bind(("0.0.0.0", MESH_PORT))).await.unwrap();
@@ -62,9 +62,9 @@ fn test_with_firewall(kind: FirewallKind) {
         on_test_host(move |dir| async move {
             let start_firewall = || {
                 if is_real {
-                    TestFirewall::real(kind, &dir)
+                    TestFirewall::start_real(kind, &dir)
                 } else {
-                    Some(TestFirewall::recorded(kind))
+                    Some(TestFirewall::load_recorded(kind))
                 }
             };
             assert_suggested_commands_work(&dir, start_firewall).await;
@@ -91,7 +91,7 @@ fn suggested_commands_open_node_ports_in_custom_rulesets() {
     ];
     for rules in blocking_rules {
         on_test_host(move |dir| async move {
-            assert_suggested_commands_work(&dir, || Some(TestFirewall::custom(rules))).await;
+            assert_suggested_commands_work(&dir, || Some(TestFirewall::load_custom(rules))).await;
         });
     }
 }

@@ -5,13 +5,13 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use super::harness::{
-    RouterCluster, assert_refused, fetch, fetch_expecting_failure, open_echo_stream, serve_at,
-    with_netns,
+    RouterCluster, assert_refused, fetch, fetch_expecting_failure, open_echo_stream,
+    serve_greeting_at, with_netns,
 };
 use crate::netns::{on_test_host, run_in_netns, sh};
 
 async fn serve(netns: &Path) {
-    serve_at(netns, (Ipv6Addr::UNSPECIFIED, 80).into(), 0).await;
+    serve_greeting_at(netns, (Ipv6Addr::UNSPECIFIED, 80).into(), 0).await;
 }
 
 #[test]

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::harness::{RouterCluster, add_switch_host, is_alive, is_dead, open_echo_stream, serve};
+use super::harness::{
+    RouterCluster, add_switch_host, is_alive, is_dead, open_echo_stream, serve_greeting,
+};
 use crate::netns::{HANG_TIMEOUT, on_test_host, run_in_netns, sh};
 
 const IPV4_HEADER_LEN: usize = 20;
@@ -16,8 +18,8 @@ const SEQUENCE_OFFSET: u32 = 200_000_000;
 
 /// Sockets in a server's namespace that capture a segment of an open connection and resend it far outside the window.
 struct SegmentInjector {
-    capture: Socket,
-    raw: Socket,
+    capture_socket: Socket,
+    raw_socket: Socket,
 }
 
 impl SegmentInjector {
@@ -29,7 +31,7 @@ impl SegmentInjector {
             capture.set_nonblocking(true).unwrap();
             // With this protocol, sent packets include their own IP header.
             let raw = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(255))).unwrap();
-            SegmentInjector { capture, raw }
+            SegmentInjector { capture_socket: capture, raw_socket: raw }
         })
         .await
     }
@@ -39,7 +41,7 @@ impl SegmentInjector {
         assert!(is_alive(stream));
         let mut packet = vec![0; 64 << 10];
         let mut last = None;
-        while let Ok(length) = self.capture.read(&mut packet) {
+        while let Ok(length) = self.capture_socket.read(&mut packet) {
             let is_response = packet[IPV4_HEADER_LEN..][..2] == 80u16.to_be_bytes();
             if packet[9] == 6 && is_response && packet[..length].ends_with(b"keep") {
                 last = Some(packet[..length].to_vec());
@@ -48,7 +50,7 @@ impl SegmentInjector {
         let packet = advance_sequence(last.expect("a response was captured"));
         let client = Ipv4Addr::new(packet[16], packet[17], packet[18], packet[19]);
         let client = SocketAddr::from(SocketAddrV4::new(client, 0));
-        self.raw.send_to(&packet, &client.into()).unwrap();
+        self.raw_socket.send_to(&packet, &client.into()).unwrap();
     }
 }
 
@@ -89,7 +91,7 @@ fn out_of_window_segment_keeps_service_connection_open() {
         let mut cluster = RouterCluster::new(&dir, 2).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        serve(&b, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
         let service = Ipv4Addr::new(10, 1, 200, 1);
         cluster.services.insert(service, vec![[10, 1, 2, 3].into()]);
         cluster.apply().await;
@@ -115,7 +117,7 @@ fn out_of_window_segment_keeps_external_connection_open() {
     on_test_host(|dir| async move {
         let mut cluster = RouterCluster::new(&dir, 1).await;
         let external = add_switch_host(&dir, "outside", 99);
-        serve(&external, 80, 0).await;
+        serve_greeting(&external, 80, 0).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let mut injector = SegmentInjector::new(&external).await;
         let mut stream = open_echo_stream(&a, [192, 0, 2, 99], 80).await;

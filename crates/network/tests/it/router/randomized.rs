@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{Rng, SeedableRng};
 
-use super::harness::{RouterCluster, serve, with_netns};
+use super::harness::{RouterCluster, serve_greeting, with_netns};
 use crate::netns::{on_test_host, run_in_netns, sh};
 
 /// The environment variable `SEED` overrides this value, to reproduce a different run.
@@ -54,7 +54,7 @@ async fn random_step(
             let host_number = u8::try_from(host + 1).unwrap();
             let netns =
                 cluster.add_task(host_number, &format!("t{number}"), last_octet, &networks).await;
-            serve(&netns, 80, 0).await;
+            serve_greeting(&netns, 80, 0).await;
             "a task is added"
         }
         3 => {
@@ -137,7 +137,7 @@ fn connectivity_matches_networks_after_random_changes() {
         // Odd seeds enable the direct path between the hosts.
         let mut cluster = match seed % 2 {
             0 => RouterCluster::new(&dir, 2).await,
-            _ => RouterCluster::direct(&dir, 2).await,
+            _ => RouterCluster::with_direct_path(&dir, 2).await,
         };
         let mut rng = TestRng::seed_from_u64(seed);
         for number in 0..STEPS {

@@ -6,7 +6,7 @@ use std::path::Path;
 use cluster_network::{Bridge, BridgeConfig, Router};
 use serde_json::Value;
 
-use super::harness::{RouterCluster, is_alive, open_echo_stream, serve, with_netns};
+use super::harness::{RouterCluster, is_alive, open_echo_stream, serve_greeting, with_netns};
 use crate::netns::{on_test_host, sh};
 
 const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 1, 200, 1);
@@ -35,7 +35,7 @@ fn assert_prefixed(netns: &Path) -> Vec<String> {
 #[test]
 fn all_chains_sets_and_maps_have_the_prefix() {
     on_test_host(|dir| async move {
-        let mut cluster = RouterCluster::direct(&dir, 2).await;
+        let mut cluster = RouterCluster::with_direct_path(&dir, 2).await;
         cluster.add_task(1, "a", 2, &[1]).await;
         cluster.enable_ipv6().await;
         let host = &cluster.hosts[0].netns;
@@ -62,7 +62,7 @@ fn legacy_rulesets_are_replaced_without_breaking_connections() {
         let server = cluster.add_task(2, "b", 3, &[1]).await;
         cluster.services.insert(SERVICE, vec![TASK]);
         cluster.apply().await;
-        serve(&server, 80, 0).await;
+        serve_greeting(&server, 80, 0).await;
         let (host, router) = (cluster.hosts[0].netns.clone(), dir.join("r1"));
         for netns in [&host, &router] {
             let nft = format!("nsenter --net={} nft", netns.display());

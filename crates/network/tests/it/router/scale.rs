@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use cluster_network::router::{DesiredRouterState, RouterNode};
 
-use super::harness::{RouterCluster, fetch, serve, with_netns};
+use super::harness::{RouterCluster, fetch, serve_greeting, with_netns};
 use crate::netns::on_test_host;
 
 const NODES: u32 = 2000;
@@ -24,7 +24,8 @@ fn with_large_cluster(mut desired: DesiredRouterState) -> DesiredRouterState {
     for index in 0..NODES {
         let block = format!("{}/28", address([10, 64, 0, 0], index * 16)).parse().unwrap();
         let underlay = address([198, 18, 0, 0], index).into();
-        let node = RouterNode { underlay, mtu: 1500, blocks: vec![block], key: None };
+        let node =
+            RouterNode { underlay_ip: underlay, mtu: 1500, blocks: vec![block], public_key: None };
         desired.nodes.insert(format!("far{index}"), node);
     }
     for index in 0..SERVICES {
@@ -40,7 +41,7 @@ fn incremental_change_is_cheap_in_a_large_cluster() {
         let mut cluster = RouterCluster::new(&dir, 1).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(1, "b", 3, &[1]).await;
-        serve(&b, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
         let (netns, router) = (&cluster.hosts[0].netns, &cluster.hosts[0].router);
         let service: Ipv4Addr = [10, 1, 200, 1].into();
         let mut desired = with_large_cluster(cluster.desired_state(0));

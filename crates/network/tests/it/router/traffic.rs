@@ -11,7 +11,7 @@ use tokio::io::AsyncReadExt;
 
 use super::harness::{
     RouterCluster, add_switch_host, assert_refused, fetch, fetch_expecting_failure, is_alive,
-    is_dead, open_echo_stream, serve, with_netns,
+    is_dead, open_echo_stream, serve_greeting, with_netns,
 };
 use crate::netns::{HANG_TIMEOUT, on_test_host, run_in_netns, sh};
 
@@ -23,7 +23,7 @@ fn tasks_reach_only_their_own_network() {
         let b = cluster.add_task(1, "b", 3, &[1]).await;
         let other_network = cluster.add_task(1, "stranger", 4, &[2]).await;
         for netns in [&a, &b, &other_network] {
-            serve(netns, 80, 0).await;
+            serve_greeting(netns, 80, 0).await;
         }
         assert_eq!(fetch(&a, [10, 1, 1, 3], 80).await.unwrap(), "10.1.1.2 asked 10.1.1.3\n");
         for (from, to) in [(&a, [10, 2, 1, 4]), (&other_network, [10, 1, 1, 2])] {
@@ -47,8 +47,8 @@ fn tasks_reach_each_other_across_hosts() {
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
         let other_network = cluster.add_task(2, "stranger", 4, &[2]).await;
-        serve(&b, 80, 0).await;
-        serve(&other_network, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
+        serve_greeting(&other_network, 80, 0).await;
         assert_eq!(fetch(&a, [10, 1, 2, 3], 80).await.unwrap(), "10.1.1.2 asked 10.1.2.3\n");
         assert_refused(&a, [10, 2, 2, 4]).await;
         assert_refused(&a, [10, 1, 2, 99]).await;
@@ -62,7 +62,7 @@ fn tunnel_works_over_an_ipv6_underlay() {
         cluster.use_ipv6_underlay();
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        serve(&b, 80, 1 << 20).await;
+        serve_greeting(&b, 80, 1 << 20).await;
         assert!(fetch(&a, [10, 1, 2, 3], 80).await.unwrap().len() > 1 << 20);
     });
 }
@@ -74,7 +74,7 @@ fn tunnel_works_with_a_secondary_advertised_address() {
         cluster.add_underlay_addresses(|number| [192, 0, 2, 100 + number].into());
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        serve(&b, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
         assert_eq!(fetch(&a, [10, 1, 2, 3], 80).await.unwrap(), "10.1.1.2 asked 10.1.2.3\n");
     });
 }
@@ -84,7 +84,7 @@ fn bridge_containers_work_alongside_the_router() {
     on_test_host(|dir| async move {
         let mut cluster = RouterCluster::new(&dir, 1).await;
         let external = add_switch_host(&dir, "outside", 99);
-        serve(&external, 80, 0).await;
+        serve_greeting(&external, 80, 0).await;
         let netns = cluster.hosts[0].netns.clone();
         let bridge =
             with_netns(&netns, Bridge::ensure(BridgeConfig::new(dir.join("bridged")))).await;
@@ -109,8 +109,8 @@ fn virtual_ip_balances_over_local_and_remote_tasks() {
         let mut cluster = RouterCluster::new(&dir, 2).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        serve(&a, 80, 0).await;
-        serve(&b, 80, 0).await;
+        serve_greeting(&a, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
         let service = Ipv4Addr::new(10, 1, 200, 1);
         cluster.services.insert(service, vec![[10, 1, 1, 2].into(), [10, 1, 2, 3].into()]);
         cluster.apply().await;
@@ -144,7 +144,7 @@ fn flushed_router_ruleset_is_restored_automatically() {
         let mut cluster = RouterCluster::new(&dir, 1).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(1, "b", 3, &[1]).await;
-        serve(&b, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
         let (netns, router) = (cluster.hosts[0].netns.clone(), cluster.hosts[0].router.clone());
         with_netns(&netns, async {
             let maintenance = tokio::spawn(async move { router.maintain().await });
@@ -170,7 +170,7 @@ fn connections_to_a_removed_task_fail_promptly() {
         let mut cluster = RouterCluster::new(&dir, 2).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        serve(&b, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
         let service = Ipv4Addr::new(10, 1, 200, 1);
         cluster.services.insert(service, vec![[10, 1, 2, 3].into()]);
         cluster.apply().await;
@@ -192,7 +192,7 @@ fn connections_to_a_lost_host_are_aborted() {
         let mut cluster = RouterCluster::new(&dir, 2).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        serve(&b, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
         let service = Ipv4Addr::new(10, 1, 200, 1);
         cluster.services.insert(service, vec![[10, 1, 2, 3].into()]);
         cluster.apply().await;
@@ -215,7 +215,7 @@ fn host_reaches_its_tasks_through_router_sockets() {
     on_test_host(|dir| async move {
         let mut cluster = RouterCluster::new(&dir, 1).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
-        serve(&a, 80, 0).await;
+        serve_greeting(&a, 80, 0).await;
         let router = cluster.hosts[0].router.clone();
         let mut stream = router.sockets().connect(None, ([10, 1, 1, 2], 80).into()).await.unwrap();
         let mut response = String::new();
@@ -232,7 +232,7 @@ fn backend_changes_drop_no_connection() {
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         for (id, last_octet) in [("b", 3), ("c", 4)] {
             let netns = cluster.add_task(1, id, last_octet, &[1]).await;
-            serve(&netns, 80, 0).await;
+            serve_greeting(&netns, 80, 0).await;
         }
         let service = Ipv4Addr::new(10, 1, 200, 1);
         let [b, c] = [3, 4].map(|last_octet| Ipv4Addr::new(10, 1, 1, last_octet));
@@ -272,7 +272,7 @@ fn published_port_preserves_the_client_address() {
         let mut cluster = RouterCluster::new(&dir, 1).await;
         // This also works in an internal network, because replies go to the local socket and not to the client.
         let a = cluster.add_task(1, "a", 2, &[3]).await;
-        serve(&a, 80, 100_000).await;
+        serve_greeting(&a, 80, 100_000).await;
         let router = cluster.hosts[0].router.clone();
         let to = ([10, 3, 1, 2], 80).into();
         for client in ["198.51.100.7:4711", "198.51.100.7:4711", "10.3.1.99:80"] {
@@ -315,8 +315,8 @@ fn traffic_is_blocked_until_flushed_rules_are_restored() {
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(1, "b", 3, &[1]).await;
         let remote = cluster.add_task(2, "far", 3, &[1]).await;
-        serve(&b, 80, 0).await;
-        serve(&remote, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
+        serve_greeting(&remote, 80, 0).await;
         let main_routes = sh(&format!("nsenter --net={} ip route", dir.join("r1").display()));
         let idle_timeout_path = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established";
         assert_eq!(
@@ -349,7 +349,7 @@ fn worker_restart_keeps_devices_and_connections() {
         let mut cluster = RouterCluster::new(&dir, 1).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(1, "b", 3, &[1]).await;
-        serve(&b, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
         let mut stream = open_echo_stream(&a, [10, 1, 1, 3], 80).await;
         let devices = || sh(&format!("nsenter --net={} ip -o link", dir.join("r1").display()));
         let before = devices();
@@ -369,7 +369,7 @@ fn deleted_namespace_file_and_veths_are_recreated() {
         let mut cluster = RouterCluster::new(&dir, 1).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(1, "b", 3, &[1]).await;
-        serve(&b, 80, 0).await;
+        serve_greeting(&b, 80, 0).await;
         let path = dir.join("r1").display().to_string();
         sh(&format!("umount {path} && rm {path}"));
         cluster.resync().await;
@@ -395,8 +395,8 @@ fn large_transfers_work_with_different_host_mtus() {
         ));
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        serve(&a, 80, 1 << 20).await;
-        serve(&b, 80, 1 << 20).await;
+        serve_greeting(&a, 80, 1 << 20).await;
+        serve_greeting(&b, 80, 1 << 20).await;
         assert!(fetch(&a, [10, 1, 2, 3], 80).await.unwrap().len() > 1 << 20);
         assert!(fetch(&b, [10, 1, 1, 2], 80).await.unwrap().len() > 1 << 20);
     });
@@ -407,7 +407,7 @@ fn external_hosts_are_reachable_except_from_internal_networks() {
     on_test_host(|dir| async move {
         let mut cluster = RouterCluster::new(&dir, 1).await;
         let external = add_switch_host(&dir, "outside", 99);
-        serve(&external, 80, 0).await;
+        serve_greeting(&external, 80, 0).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let internal = cluster.add_task(1, "internal", 3, &[3]).await;
         let both = cluster.add_task(1, "both", 4, &[3, 1]).await;
@@ -420,7 +420,7 @@ fn external_hosts_are_reachable_except_from_internal_networks() {
         assert!(fetch_expecting_failure(&a, [192, 0, 2, 99], 80).await.is_err());
         cluster.resync().await;
         assert!(fetch(&a, [192, 0, 2, 99], 80).await.is_ok());
-        serve(&a, 80, 0).await;
+        serve_greeting(&a, 80, 0).await;
         let route = "ip route add 10.0.0.0/8 via 192.0.2.1";
         sh(&format!("nsenter --net={} {route}", external.display()));
         assert!(fetch_expecting_failure(&external, [10, 1, 1, 2], 80).await.is_err());

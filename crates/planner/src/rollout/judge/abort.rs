@@ -70,7 +70,8 @@ pub(super) fn check_stalled(
         .peekable();
     // A slot without a task exhausted its attempts before this rollout started, under the rollout's target revision.
     let is_exhausted = |status: &SlotProgress<'_>| {
-        status.existing.is_none() || status.up_to_date.is_none() && status.is_exhausted(view)
+        status.existing_task.is_none()
+            || status.up_to_date_task.is_none() && status.is_exhausted(view)
     };
     if unready.peek().is_some() && unready.all(is_exhausted) {
         let reason = progress.failures().last().map_or_else(String::new, |last| last.describe());
@@ -101,16 +102,16 @@ pub(super) fn check_stalled(
 /// Describes the obstacle that blocks the rollout.
 fn describe_blocker(progress: &RolloutProgress<'_>) -> String {
     let started =
-        || progress.slots.iter().filter(|entry| !entry.healthy && entry.up_to_date.is_some());
+        || progress.slots.iter().filter(|entry| !entry.healthy && entry.up_to_date_task.is_some());
     // For a slot that has failed, the failure is more useful than the message that it waits for the next attempt.
     let fresh = started().filter(|status| status.failure.is_none());
-    let waiting = fresh.filter_map(|status| status.up_to_date).find_map(|task| {
+    let waiting = fresh.filter_map(|status| status.up_to_date_task).find_map(|task| {
         let reason = task.status.details.message.as_ref()?;
         Some(format!("slot {} waits: {reason}", task.slot))
     });
     let failed = || progress.failures().last().map(|failure| failure.describe());
     let starting = || {
-        let task = started().find_map(|status| status.up_to_date)?;
+        let task = started().find_map(|status| status.up_to_date_task)?;
         Some(format!("task {} of slot {} is {}, not ready", task.id, task.slot, task.status.state))
     };
     waiting

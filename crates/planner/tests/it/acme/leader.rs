@@ -23,7 +23,7 @@ pub const START_MS: u64 = 20_000 * DAY;
 
 pub struct AcmeLeader {
     pub state: State,
-    pub memory: AcmeJobTracker,
+    pub job_tracker: AcmeJobTracker,
     pub now_ms: u64,
     pub cert_lifetime_ms: u64,
     pub unresolvable_hosts: BTreeSet<String>,
@@ -38,7 +38,7 @@ impl AcmeLeader {
     pub fn new() -> Self {
         let mut leader = Self {
             state: TestWorld::with_nodes(1).state,
-            memory: AcmeJobTracker::default(),
+            job_tracker: AcmeJobTracker::default(),
             now_ms: START_MS,
             cert_lifetime_ms: 90 * DAY,
             unresolvable_hosts: BTreeSet::new(),
@@ -57,7 +57,7 @@ impl AcmeLeader {
         assert!(is_accepted, "{command:?}: {reply:?}");
     }
 
-    pub fn change(&mut self, change: CertificateChange) {
+    pub fn change_certificates(&mut self, change: CertificateChange) {
         self.apply(Command::ChangeCertificates(change));
     }
 
@@ -92,10 +92,10 @@ impl AcmeLeader {
         }
     }
 
-    pub fn step(&mut self, host: &str, step: IssuanceStep) {
+    pub fn apply_issuance_step(&mut self, host: &str, step: IssuanceStep) {
         let version =
             self.state.certificates().issuance(host).map_or(0, |issuance| issuance.version);
-        self.change(CertificateChange::Advance(vec![IssuanceUpdate {
+        self.change_certificates(CertificateChange::Advance(vec![IssuanceUpdate {
             host: host.into(),
             version,
             step,
@@ -103,14 +103,14 @@ impl AcmeLeader {
     }
 
     pub fn plan(&self) -> AcmePlan {
-        acme::plan(&self.state, &self.memory, self.now_ms)
+        acme::plan(&self.state, &self.job_tracker, self.now_ms)
     }
 
     /// Runs the planner and its jobs for `duration_ms`. Time advances only to the wake-up times that plans request.
     pub fn run_for(&mut self, duration_ms: u64) {
         let end_ms = self.now_ms + duration_ms;
         for _ in 0..100_000 {
-            let AcmePlan { cleanup, internal, jobs, wake_at_ms } = self.plan();
+            let AcmePlan { cleanup, internal_ca_hosts: internal, jobs, wake_at_ms } = self.plan();
             if cleanup.is_empty() && internal.is_empty() && jobs.is_empty() {
                 assert!(wake_at_ms.is_none_or(|at_ms| at_ms > self.now_ms));
                 self.now_ms = wake_at_ms.unwrap_or(u64::MAX).min(end_ms);
@@ -120,13 +120,13 @@ impl AcmeLeader {
                 continue;
             }
             if !cleanup.is_empty() {
-                self.change(CertificateChange::Advance(cleanup));
+                self.change_certificates(CertificateChange::Advance(cleanup));
             }
             internal.iter().for_each(|host| self.issue(host, CertificateSource::Internal));
             for (host, job) in jobs {
-                self.memory.start_job(&host, job, self.now_ms);
+                self.job_tracker.start_job(&host, job, self.now_ms);
                 let outcome = self.run_job(&host, job);
-                self.memory.finish_job(&self.state, &host, outcome, self.now_ms);
+                self.job_tracker.finish_job(&self.state, &host, outcome, self.now_ms);
                 self.job_log.push((self.now_ms - START_MS, job, host));
             }
         }
@@ -138,13 +138,13 @@ impl AcmeLeader {
         self.job_log.iter().filter(|entry| entry.1 == job).map(|entry| entry.0).collect()
     }
 
-    pub fn problem(&self, host: &str) -> String {
+    pub fn certificate_problem(&self, host: &str) -> String {
         acme::status(&self.state, &Route::new(host), self.now_ms).problem
     }
 
     fn issue(&mut self, host: &str, source: CertificateSource) {
         let certificate = Arc::new(self.new_certificate(source));
-        self.step(host, IssuanceStep::Issued { certificate, at_ms: self.now_ms });
+        self.apply_issuance_step(host, IssuanceStep::Issued { certificate, at_ms: self.now_ms });
     }
 
     fn run_job(&mut self, host: &str, job: AcmeJob) -> AcmeJobOutcome {
@@ -154,7 +154,10 @@ impl AcmeLeader {
                 let resolves = !self.unresolvable_hosts.contains(host);
                 if issuance.dns.is_some() == resolves {
                     let dns = DnsProblem { problem: "no name".into(), since_ms: self.now_ms };
-                    self.step(host, IssuanceStep::LookedUp((!resolves).then_some(dns)));
+                    self.apply_issuance_step(
+                        host,
+                        IssuanceStep::LookedUp((!resolves).then_some(dns)),
+                    );
                 }
                 return AcmeJobOutcome::DnsChecked { points_to_cluster: resolves };
             }
@@ -167,7 +170,10 @@ impl AcmeLeader {
             (AcmeJob::Order, Some(retry_after_ms)) => {
                 let failure =
                     acme::failed_order(&self.state, host, "no\nway", retry_after_ms, self.now_ms);
-                self.step(host, IssuanceStep::Failed { failure, keeps_order: false });
+                self.apply_issuance_step(
+                    host,
+                    IssuanceStep::Failed { failure, keeps_order: false },
+                );
             }
             (AcmeJob::Order, None) => self.complete_order(host),
             (AcmeJob::UpdateContact, _) => panic!("no test sets a mail address"),
@@ -193,13 +199,13 @@ impl AcmeLeader {
                 email: empty(),
                 binding_key_id: None,
             };
-            self.change(CertificateChange::SetAccount {
+            self.change_certificates(CertificateChange::SetAccount {
                 directory,
                 before: None,
                 account: Some(account),
             });
         }
-        self.step(host, IssuanceStep::Ordered(order));
+        self.apply_issuance_step(host, IssuanceStep::Ordered(order));
         self.issue(host, CertificateSource::Acme { directory });
     }
 }

@@ -19,18 +19,18 @@ fn repeated_failures_add_no_messages_or_records() {
     let mut world = AlertWorld::new(3);
     let api = world.deploy("api", 25, CRASH_IMAGE);
     world.run_seconds(6);
-    let began = world.expect_one(OPS, Began, ServiceFails);
+    let began = world.expect_message(OPS, Began, ServiceFails);
     assert!(began.title.starts_with("api fails: api."), "{began:?}");
     assert!(began.title.ends_with("UTC: exited with code 1") && began.task.is_some(), "{began:?}");
     assert_eq!(began.more, "clusterctl explain api");
     world.run_in_steps(5 * MINUTE, 5);
-    let records = world.record_count;
+    let records = world.recorded_updates;
     world.run_in_steps(40 * MINUTE, 5);
     world.assert_no_messages();
     assert!(
-        records <= 2 && world.record_count == records,
+        records <= 2 && world.recorded_updates == records,
         "{records}, then {}",
-        world.record_count
+        world.recorded_updates
     );
 
     world.images_fixed = true;
@@ -39,7 +39,7 @@ fn repeated_failures_add_no_messages_or_records() {
     world.run_in_steps(5 * MINUTE, 5);
     world.assert_no_messages();
     world.run_in_steps(2 * MINUTE, 5);
-    let ended = world.expect_one(OPS, Ended, ServiceFails);
+    let ended = world.expect_message(OPS, Ended, ServiceFails);
     // The last restart comes up to a minute after the fix. The stable period after it is not part of the duration.
     let titles = [45, 46].map(|minutes| {
         format!("api no longer fails, after {minutes} minutes and {failures} failures")
@@ -54,7 +54,7 @@ fn crash_loop_alert_survives_failover_and_clock_jumps() {
     let mut world = AlertWorld::new(1);
     let api = world.deploy("api", 1, CRASH_IMAGE);
     world.run_seconds(10);
-    world.expect_one(OPS, Began, ServiceFails);
+    world.expect_message(OPS, Began, ServiceFails);
     for round in 0..6 {
         world.run_seconds(97);
         let now_ms = world.now_ms;
@@ -66,7 +66,7 @@ fn crash_loop_alert_survives_failover_and_clock_jumps() {
     world.assert_no_messages();
     world.set_image(api, "web:2");
     world.run_seconds(15);
-    let ended = world.expect_one(OPS, Ended, ServiceFails);
+    let ended = world.expect_message(OPS, Ended, ServiceFails);
     assert!(
         ended.title.starts_with("api no longer fails since its update, after 9 minutes"),
         "{ended:?}"
@@ -85,9 +85,9 @@ fn failure_during_failover_is_reported_once() {
     world.settle();
     world.elect_new_leader();
     world.run_seconds(2);
-    world.expect_one(OPS, Began, ServiceFails);
+    world.expect_message(OPS, Began, ServiceFails);
     world.run_seconds(6 * MINUTE);
-    assert!(world.expect_one(OPS, Ended, ServiceFails).title.ends_with("and 1 failure"));
+    assert!(world.expect_message(OPS, Ended, ServiceFails).title.ends_with("and 1 failure"));
     world.elect_new_leader();
     world.run_seconds(MINUTE);
     world.assert_no_messages();
@@ -102,10 +102,10 @@ fn outage_long_after_first_failure_raises_new_alert() {
     world.run_seconds(10);
     world.crash_slot(web, 1);
     world.run_seconds(10 * MINUTE);
-    world.expect_one(OPS, Began, ServiceFails);
+    world.expect_message(OPS, Began, ServiceFails);
     world.crash_slot(web, 2);
     world.run_seconds(7);
-    assert!(world.expect_one(OPS, Began, ServiceDown).task.is_some());
+    assert!(world.expect_message(OPS, Began, ServiceDown).task.is_some());
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn lost_node_with_many_services_sends_one_message() {
     world.disconnect(NodeId(1));
     world.workers_stalled = true;
     world.run_seconds(6);
-    let began = world.expect_one(OPS, Began, NodeDown);
+    let began = world.expect_message(OPS, Began, NodeDown);
     assert_eq!((began.objects.len(), began.details.len()), (31, 11), "{began:#?}");
     assert_eq!(began.details[0], "s28.1 is not replaced for now");
     assert!(began.details[1].starts_with("s29.1 has no node: "), "{began:#?}");
@@ -146,7 +146,7 @@ fn lost_node_with_many_services_sends_one_message() {
     world.run_in_steps(10 * MINUTE, 30);
     assert!(
         world
-            .expect_one(OPS, Ended, NodeDown)
+            .expect_message(OPS, Ended, NodeDown)
             .title
             .starts_with("node-1 is back, after 42 minutes")
     );
@@ -159,13 +159,13 @@ fn alert_that_outlasts_its_cause_is_reported_separately() {
     world.run_seconds(5);
     world.disconnect(NodeId(1));
     world.run_seconds(2 * MINUTE);
-    world.expect_one(OPS, Began, NodeDown);
+    world.expect_message(OPS, Began, NodeDown);
     let (id, at_ms) = (NodeId(1), world.now_ms);
     world.apply(Command::RemoveNode { id, force: true, at_ms }).expect("removed");
     world.run_seconds(30);
-    assert!(world.expect_one(OPS, Ended, NodeDown).title.starts_with("node-1 was removed"));
+    assert!(world.expect_message(OPS, Ended, NodeDown).title.starts_with("node-1 was removed"));
     world.run_seconds(5 * MINUTE);
-    assert!(world.expect_one(OPS, Began, ServiceWaits).title.contains("web.1 has no node"));
+    assert!(world.expect_message(OPS, Began, ServiceWaits).title.contains("web.1 has no node"));
 }
 
 #[test]
@@ -179,10 +179,10 @@ fn old_node_alert_does_not_suppress_later_outage() {
     let node = world.slot_task(web, 2).node.expect("placed");
     world.disconnect(node);
     world.run_seconds(20 * MINUTE);
-    world.expect_one("nights", Began, NodeDown);
+    world.expect_message("nights", Began, NodeDown);
     world.crash_slot(web, 1);
     world.run_seconds(7);
-    world.expect_one("nights", Began, ServiceDown);
+    world.expect_message("nights", Began, ServiceDown);
 }
 
 #[test]
@@ -194,10 +194,10 @@ fn storm_alert_replaces_node_alerts() {
     world.run_seconds(5);
     (1..=4).for_each(|node| world.disconnect(NodeId(node)));
     world.run_seconds(10 * MINUTE);
-    assert_eq!(world.expect_one(OPS, Began, Storm).details.len(), 4);
+    assert_eq!(world.expect_message(OPS, Began, Storm).details.len(), 4);
     (1..=4).for_each(|node| world.join_node(node));
     world.run_seconds(2 * MINUTE);
-    world.expect_one(OPS, Ended, Storm);
+    world.expect_message(OPS, Ended, Storm);
 }
 
 #[test]
@@ -210,12 +210,12 @@ fn pending_and_unready_tasks_alert_after_their_delays() {
     world.run_seconds(59);
     world.assert_no_messages();
     world.run_seconds(MINUTE);
-    assert!(world.expect_one(OPS, Began, ServiceWaits).title.contains("memory"));
+    assert!(world.expect_message(OPS, Began, ServiceWaits).title.contains("memory"));
     world.join(NodeId(2), 4096 * MIB);
     world.run_seconds(7 * MINUTE);
-    world.expect_one(OPS, Ended, ServiceWaits);
+    world.expect_message(OPS, Ended, ServiceWaits);
     world.run_seconds(2 * MINUTE);
-    assert_eq!(world.expect_one(OPS, Began, ServiceDown).objects, ["slow"]);
+    assert_eq!(world.expect_message(OPS, Began, ServiceDown).objects, ["slow"]);
 }
 
 #[test]
@@ -235,11 +235,11 @@ fn failed_update_alerts_once_until_next_update() {
         world.run_seconds(10);
         world.set_image(web, image);
         world.run_seconds(20 * MINUTE);
-        let began = world.expect_one(OPS, Began, UpdateFailed);
+        let began = world.expect_message(OPS, Began, UpdateFailed);
         assert!(began.title.starts_with(expected_title) && began.task.is_some(), "{began:?}");
         world.set_image(web, "web:3");
         world.run_seconds(10 * MINUTE);
-        world.expect_one(OPS, Ended, UpdateFailed);
+        world.expect_message(OPS, Ended, UpdateFailed);
     }
 }
 
@@ -286,11 +286,11 @@ fn assert_one_alert_until_a_launch_succeeds(
     // Every planning pass parses the schedule, which is slow in a debug build.
     let step_seconds = 4;
     world.run_in_steps(20 * MINUTE, step_seconds);
-    let began = world.expect_one(OPS, Began, JobFailed);
+    let began = world.expect_message(OPS, Began, JobFailed);
     assert!(began.objects == ["report"] && (began.task.is_some() || keep_failed == 0), "{began:?}");
     world.images_fixed = true;
     world.run_in_steps(5 * MINUTE, step_seconds);
-    world.expect_one(OPS, Ended, JobFailed);
+    world.expect_message(OPS, Ended, JobFailed);
 }
 
 #[test]
@@ -308,8 +308,8 @@ fn warning_alerts_after_a_minute_and_survives_failover() {
         world.run_seconds(1);
         assert_eq!(world.received.is_empty(), seconds < MINUTE);
     }
-    world.expect_one(OPS, Began, AlertKind::Warning);
-    assert_eq!(world.record_count, 1);
+    world.expect_message(OPS, Began, AlertKind::Warning);
+    assert_eq!(world.recorded_updates, 1);
     world.elect_new_leader();
     let warnings = std::mem::take(&mut world.warnings);
     world.run_seconds(10);
@@ -318,7 +318,7 @@ fn warning_alerts_after_a_minute_and_survives_failover() {
     world.assert_no_messages();
     world.warnings.clear();
     world.run_seconds(30);
-    world.expect_one(OPS, Ended, AlertKind::Warning);
+    world.expect_message(OPS, Ended, AlertKind::Warning);
 }
 
 #[test]
@@ -326,7 +326,7 @@ fn reminders_follow_after_an_hour_then_daily() {
     let mut world = AlertWorld::new(2);
     world.disconnect(NodeId(1));
     world.run_seconds(10);
-    let began = world.expect_one(OPS, Began, NodeDown);
+    let began = world.expect_message(OPS, Began, NodeDown);
     world.run_in_steps(50 * HOUR, MINUTE);
     let reminders = world.take_messages(OPS);
     let hours: Vec<u64> =

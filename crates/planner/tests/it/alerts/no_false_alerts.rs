@@ -21,7 +21,7 @@ impl AlertWorld {
         self.run_seconds(12 * MINUTE);
         self.assert_no_messages();
         assert_eq!(
-            (self.record_count, list_open_alerts(&self.state, &[], self.now())),
+            (self.recorded_updates, list_open_alerts(&self.state, &[], self.now())),
             (0, vec![])
         );
     }
@@ -44,7 +44,7 @@ fn service_lifecycle_raises_no_alerts() {
             world.run_slowly_without_alerts();
         }
         world.set_image(web, "web:3");
-        world.rollout_action(web, RolloutAction::Pause).expect("paused");
+        world.apply_rollout_action(web, RolloutAction::Pause).expect("paused");
         world.run_slowly_without_alerts();
         let task = world.slot_task(web, 1).id;
         world.apply(Command::RemoveService { id: web, at_ms: 0, version: None }).expect("removed");
@@ -79,7 +79,7 @@ fn stopping_a_drained_node_raises_no_alert() {
     });
     world.run_seconds(5);
     let node: NodeId = world.slot_task(web, 1).node.expect("placed");
-    world.availability(node, NodeAvailability::Drain);
+    world.set_availability(node, NodeAvailability::Drain);
     world.run_slowly_without_alerts();
     world.disconnect(node);
     world.run_slowly_without_alerts();
@@ -130,11 +130,11 @@ fn clock_jumps_raise_no_alerts() {
 #[test]
 fn alerts_without_targets_are_listed_but_not_recorded() {
     let mut world = AlertWorld::new(2);
-    world.change(AlertChange::Remove { name: OPS.into() });
+    world.change_alerts(AlertChange::Remove { name: OPS.into() });
     world.deploy("api", 1, CRASH_IMAGE);
     world.disconnect(NodeId(2));
     world.run_seconds(3 * MINUTE);
-    assert_eq!(world.record_count, 0);
+    assert_eq!(world.recorded_updates, 0);
     let open = list_open_alerts(&world.state, &[], world.now());
     let open: Vec<_> =
         open.iter().map(|alert| (alert.kind.key(&alert.object), alert.cause.as_deref())).collect();

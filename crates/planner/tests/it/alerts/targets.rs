@@ -22,16 +22,16 @@ fn filters_match_stacks_services_and_their_nodes() {
     world.join_node(2);
     world.disconnect(NodeId(1));
     world.run_seconds(MINUTE);
-    assert_eq!(world.expect_one(OPS, Began, NodeDown).objects, ["node-1", "mail", "shop_web"]);
-    let shop_message = world.expect_one("shop", Began, NodeDown);
+    assert_eq!(world.expect_message(OPS, Began, NodeDown).objects, ["node-1", "mail", "shop_web"]);
+    let shop_message = world.expect_message("shop", Began, NodeDown);
     assert_eq!(shop_message.details, ["shop_web: 1 task lost, starting again on node-2"]);
     world.assert_no_messages();
 
     world.deploy("blog", 1, CRASH_IMAGE);
     world.join_node(1);
     world.run_seconds(MINUTE);
-    let began = world.expect_one("blog", Began, ServiceFails);
-    world.expect_one("shop", Ended, NodeDown);
+    let began = world.expect_message("blog", Began, ServiceFails);
+    world.expect_message("shop", Ended, NodeDown);
     assert!(world.take_messages(OPS).contains(&began), "the same message has the same id");
 }
 
@@ -45,19 +45,21 @@ fn only_when_down_skips_services_with_ready_tasks() {
         world.crash_slot(web, 1);
         world.run_seconds(70);
     }
-    world.expect_one(OPS, Began, ServiceFails);
+    world.expect_message(OPS, Began, ServiceFails);
     world.run_seconds(5 * MINUTE);
-    world.expect_one(OPS, Ended, ServiceFails);
+    world.expect_message(OPS, Ended, ServiceFails);
     world.assert_no_messages();
 
     let api = world.deploy("api", 1, CRASH_IMAGE);
     world.run_seconds(20 * MINUTE);
-    world.expect_one(OPS, Began, ServiceFails);
-    let down = world.expect_one("nights", Began, ServiceDown);
+    world.expect_message(OPS, Began, ServiceFails);
+    let down = world.expect_message("nights", Began, ServiceDown);
     assert!(down.title.starts_with("api is down: api.1 ended") && down.task.is_some(), "{down:?}");
     world.apply(Command::RemoveService { id: api, at_ms: 0, version: None }).expect("removed");
     world.run_seconds(2);
-    assert!(world.expect_one("nights", Ended, ServiceDown).title.starts_with("api was removed"));
+    assert!(
+        world.expect_message("nights", Ended, ServiceDown).title.starts_with("api was removed")
+    );
 }
 
 #[test]
@@ -72,8 +74,8 @@ fn only_when_down_reports_nodes_that_caused_outages() {
     let node = world.slot_task(db, 1).node.expect("placed");
     world.disconnect(node);
     world.run_seconds(10 * MINUTE);
-    assert_eq!(world.expect_one(OPS, Began, NodeDown).objects[1..], ["db", "web"]);
-    assert!(world.expect_one("of-db", Began, NodeDown).details[0].starts_with("db is down"));
+    assert_eq!(world.expect_message(OPS, Began, NodeDown).objects[1..], ["db", "web"]);
+    assert!(world.expect_message("of-db", Began, NodeDown).details[0].starts_with("db is down"));
     world.assert_no_messages();
 }
 
@@ -82,10 +84,10 @@ fn new_target_receives_open_alerts() {
     let mut world = AlertWorld::new(1);
     world.deploy("api", 1, CRASH_IMAGE);
     world.run_seconds(10 * MINUTE);
-    let first = world.expect_one(OPS, Began, ServiceFails);
+    let first = world.expect_message(OPS, Began, ServiceFails);
     world.add_target("later", &[], false);
     world.run_seconds(2 * MINUTE);
-    assert_eq!(world.expect_one("later", Began, ServiceFails).trouble, first.trouble);
+    assert_eq!(world.expect_message("later", Began, ServiceFails).trouble, first.trouble);
     world.assert_no_messages();
 }
 
@@ -111,7 +113,7 @@ fn messages_above_the_hourly_limit_are_summarized() {
         |message: &&AlertMessage| message.title.split(' ').next().unwrap().parse::<u32>().unwrap();
     assert_eq!(summaries.iter().map(summarized_count).sum::<u32>(), 30);
     assert!(summaries[1].details.last().unwrap().starts_with("s49 fails"), "{summaries:#?}");
-    world.expect_one("one", Began, ServiceFails);
+    world.expect_message("one", Began, ServiceFails);
 
     let service_ids: Vec<_> = world.state.services().map(|service| service.id).collect();
     service_ids.into_iter().for_each(|id| world.scale(id, 0));
@@ -122,7 +124,7 @@ fn messages_above_the_hourly_limit_are_summarized() {
     );
     world.deploy("next", 1, CRASH_IMAGE);
     world.run_seconds(10);
-    world.expect_one(OPS, Began, ServiceFails);
+    world.expect_message(OPS, Began, ServiceFails);
 }
 
 #[test]
@@ -151,16 +153,16 @@ fn undeliverable_message_expires_and_alerts_other_targets() {
     world.failing_target = "broken";
     world.disconnect(NodeId(1));
     world.run_seconds(10);
-    world.change(AlertChange::Failed { target: "broken".into(), reason: "HTTP 404".into() });
+    world.change_alerts(AlertChange::Failed { target: "broken".into(), reason: "HTTP 404".into() });
     world.join_node(1);
     world.run_in_steps(59 * MINUTE, 10);
     assert_eq!(world.take_messages(OPS).len(), 2);
     assert_eq!(world.state.monitoring().alerts.pending_messages("broken").count(), 2);
     world.run_seconds(2 * MINUTE);
-    assert!(world.expect_one(OPS, Began, TargetFails).title.ends_with("HTTP 404"));
+    assert!(world.expect_message(OPS, Began, TargetFails).title.ends_with("HTTP 404"));
     let alerts = &world.state.monitoring().alerts;
     assert_eq!((alerts.targets["broken"].lost, alerts.outbox.len()), (2, 0));
-    world.change(AlertChange::Delivered { target: "broken".into(), message: None });
+    world.change_alerts(AlertChange::Delivered { target: "broken".into(), message: None });
     world.run_seconds(1);
-    world.expect_one(OPS, Ended, TargetFails);
+    world.expect_message(OPS, Ended, TargetFails);
 }

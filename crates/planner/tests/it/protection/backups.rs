@@ -20,7 +20,7 @@ pub(super) fn world_with_backup(protection: ProtectionSpec) -> TestWorld {
     let (backup_to, key) = (Some("/backups".into()), Secret::new("key".into()));
     let settings =
         DataChange::Settings { backup_to, backup_credentials: None, second_copy: None, key };
-    world.change(settings).expect("set");
+    world.change_data(settings).expect("set");
     world
         .create_protected_volume("data", ProtectionSpec { backup_every_ms: HOUR_MS, ..protection });
     world.create(DB.0, database_spec(1, &["data"]));
@@ -28,26 +28,26 @@ pub(super) fn world_with_backup(protection: ProtectionSpec) -> TestWorld {
     world
 }
 
-fn current_work(world: &TestWorld) -> Option<BackupOperation> {
+fn running_operation(world: &TestWorld) -> Option<BackupOperation> {
     world.part("data").backups.run.as_ref().map(|run| run.work)
 }
 
-fn work_after(world: &mut TestWorld, ms: u64) -> Option<BackupOperation> {
-    world.advance(ms);
+fn operation_after(world: &mut TestWorld, ms: u64) -> Option<BackupOperation> {
+    world.advance_time(ms);
     world.run_data_planner(1);
-    current_work(world)
+    running_operation(world)
 }
 
 #[test]
 fn one_backup_runs_per_period_and_failures_are_retried() {
     let mut world = world_with_backup(ProtectionSpec::default());
-    assert_eq!(current_work(&world), Some(BackupOperation::Backup));
+    assert_eq!(running_operation(&world), Some(BackupOperation::Backup));
     world.report_finished("data", None);
-    assert_eq!(work_after(&mut world, HOUR_MS / 2), None);
-    assert_eq!(work_after(&mut world, HOUR_MS / 4), Some(BackupOperation::Backup));
+    assert_eq!(operation_after(&mut world, HOUR_MS / 2), None);
+    assert_eq!(operation_after(&mut world, HOUR_MS / 4), Some(BackupOperation::Backup));
     world.report_finished("data", Some("no way"));
-    assert_eq!(work_after(&mut world, 60_000), None);
-    assert_eq!(work_after(&mut world, 5 * 60_000), Some(BackupOperation::Backup));
+    assert_eq!(operation_after(&mut world, 60_000), None);
+    assert_eq!(operation_after(&mut world, 5 * 60_000), Some(BackupOperation::Backup));
     let volume = world.state.volume("data").expect("exists");
     let is_overdue = |in_ms| is_overdue(volume, world.part("data"), world.now_ms + in_ms);
     assert!(!is_overdue(0) && is_overdue(2 * HOUR_MS));
@@ -58,12 +58,15 @@ fn check_runs_weekly_and_repeats_after_failure() {
     let mut world = world_with_backup(ProtectionSpec::default());
     for (wait_hours, error, checks) in [(7 * 24, Some("damaged"), 0), (24, None, 1)] {
         world.report_finished("data", None);
-        assert_eq!(work_after(&mut world, wait_hours * HOUR_MS), Some(BackupOperation::Backup));
+        assert_eq!(
+            operation_after(&mut world, wait_hours * HOUR_MS),
+            Some(BackupOperation::Backup)
+        );
         world.report_finished("data", None);
-        assert_eq!(work_after(&mut world, 0), Some(BackupOperation::Check));
+        assert_eq!(operation_after(&mut world, 0), Some(BackupOperation::Check));
         world.report_finished("data", error);
         assert_eq!(world.part("data").backups.checks, checks);
-        assert_eq!(work_after(&mut world, HOUR_MS), Some(BackupOperation::Backup));
+        assert_eq!(operation_after(&mut world, HOUR_MS), Some(BackupOperation::Backup));
     }
 }
 
@@ -71,15 +74,15 @@ fn check_runs_weekly_and_repeats_after_failure() {
 fn failed_backup_is_not_retried_early_while_the_check_fails() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
-    assert_eq!(work_after(&mut world, 7 * 24 * HOUR_MS), Some(BackupOperation::Backup));
+    assert_eq!(operation_after(&mut world, 7 * 24 * HOUR_MS), Some(BackupOperation::Backup));
     world.report_finished("data", None);
-    assert_eq!(work_after(&mut world, 0), Some(BackupOperation::Check));
+    assert_eq!(operation_after(&mut world, 0), Some(BackupOperation::Check));
     world.report_finished("data", Some("damaged"));
     let until_next_period = HOUR_MS - world.now_ms % HOUR_MS;
-    assert_eq!(work_after(&mut world, until_next_period), Some(BackupOperation::Backup));
+    assert_eq!(operation_after(&mut world, until_next_period), Some(BackupOperation::Backup));
     world.report_finished("data", Some("may refer to damaged data"));
-    assert_eq!(work_after(&mut world, HOUR_MS / 2), None);
-    assert_eq!(work_after(&mut world, HOUR_MS / 2), Some(BackupOperation::Backup));
+    assert_eq!(operation_after(&mut world, HOUR_MS / 2), None);
+    assert_eq!(operation_after(&mut world, HOUR_MS / 2), Some(BackupOperation::Backup));
 }
 
 #[test]
@@ -100,12 +103,12 @@ fn backup_runs_on_second_copy_and_fails_with_its_node() {
     let mut world = world_with_backup(with_second_copy());
     world.report_finished("data", None);
     world.report_copy_state("data", CopyState::Current);
-    work_after(&mut world, HOUR_MS);
+    operation_after(&mut world, HOUR_MS);
     let node = world.part("data").backups.run.as_ref().expect("started").node;
     assert_eq!(node, world.second_copy("data").node);
     world.disconnect(node);
     world.run_data_planner(5);
-    assert_eq!(current_work(&world), None);
+    assert_eq!(running_operation(&world), None);
     assert!(
         world
             .part("data")

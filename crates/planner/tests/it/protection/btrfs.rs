@@ -88,9 +88,9 @@ fn data_does_not_move_to_a_node_without_btrfs() {
     let (home, other) = (world.part("data").home, world.second_copy("data").node);
     report_btrfs(&mut world, other, false);
     let reason =
-        transfers::destination_misfit(&world.state, "data", FIRST_PART, other).expect("refused");
+        transfers::destination_obstacle(&world.state, "data", FIRST_PART, other).expect("refused");
     assert!(reason.contains("cannot use btrfs"), "{reason}");
-    world.availability(home, NodeAvailability::Drain);
+    world.set_availability(home, NodeAvailability::Drain);
     world.run_data_planner(2);
     assert_eq!((world.part("data").home, &world.part("data").transfer), (home, &None));
 }

@@ -7,7 +7,7 @@
 use cluster_model::ClusterVersion;
 use cluster_model::event::EventDetail;
 use cluster_model::spec::DisconnectPolicy;
-use cluster_model::testing::oldest_reader;
+use cluster_model::testing::min_reader_version;
 use cluster_model::volume::change::RestorePoint;
 use cluster_model::volume::copies::{LEASE_EXPIRY_MS, TakeoverCause};
 use cluster_model::volume::protection::StorageKind;
@@ -49,8 +49,8 @@ pub(super) fn order_takeover(
     cause: TakeoverCause,
     accepts_loss: bool,
 ) -> Result<ApplyReply, ApplyError> {
-    world.change(DataChange::OrderTakeover {
-        parts: vec![world.part_at("data")],
+    world.change_data(DataChange::OrderTakeover {
+        parts: vec![world.part_ref("data")],
         cause,
         accepts_loss,
     })
@@ -60,12 +60,12 @@ pub(super) fn order_takeover(
 fn copies_of_one_task_share_a_node_in_another_zone() {
     let mut world = TestWorld::with_nodes(4);
     (1..=3).for_each(|node| world.set_label(NodeId(node), "zone", "a"));
-    world.availability(NodeId(4), NodeAvailability::Pause);
+    world.set_availability(NodeId(4), NodeAvailability::Pause);
     world.create_protected_volume("data", with_second_copy());
     world.create_protected_volume("log", with_second_copy());
     world.create(DB.0, database_spec(1, &["data", "log"]));
     world.settle();
-    world.availability(NodeId(4), NodeAvailability::Active);
+    world.set_availability(NodeId(4), NodeAvailability::Active);
     world.run_data_planner(1);
     assert_eq!([world.second_copy("data").node, world.second_copy("log").node], [NodeId(4); 2]);
 }
@@ -105,11 +105,11 @@ fn takeover_awaits_lease_and_demotes_old_home() {
 
     // The old home stays down. Another node gets the second copy, and the old home's data is still retained.
     world.run_data_planner(11 * 60);
-    fill_replacement(&mut world, "data");
+    report_replacement_current(&mut world, "data");
     world.run_data_planner(1);
     assert_ne!(world.second_copy("data").node, home);
     assert_eq!(world.state.discards().count(), 0);
-    world.advance(ASIDE_RETENTION_MS);
+    world.advance_time(ASIDE_RETENTION_MS);
     world.run_data_planner(1);
     assert!(world.state.discards().any(|(node, copy)| (node, copy.epoch) == (home, epoch)));
 }
@@ -128,13 +128,13 @@ fn briefly_returning_home_restarts_the_takeover() {
     let home = lose_home(&mut world);
     let first = world.part("data").takeover().expect("ordered").order;
     report_takeover_ready(&mut world, "data", false);
-    world.advance(LEASE_EXPIRY_MS);
+    world.advance_time(LEASE_EXPIRY_MS);
     world.join(home, 1024 * MIB);
     world.disconnect(home);
-    world.advance(NODE_DOWN_S * 1000);
-    let parts = vec![world.part_at("data")];
+    world.advance_time(NODE_DOWN_S * 1000);
+    let parts = vec![world.part_ref("data")];
     world
-        .change(DataChange::TakeOver { parts, order: first, ticket: 1 })
+        .change_data(DataChange::TakeOver { parts, order: first, ticket: 1 })
         .expect_err("the home was back");
     world.run_data_planner(2);
     assert!(
@@ -153,7 +153,7 @@ fn only_cancelled_takeovers_emit_a_cancellation_event() {
         let before = world.state.clone();
         action(&mut world, home);
         world.run_data_planner(2 * LEASE_EXPIRY_S);
-        let events = cluster_planner::data::called_off_takeovers(&before, &world.state, 1);
+        let events = cluster_planner::data::cancelled_takeover_events(&before, &world.state, 1);
         let texts = events.into_iter().map(|event| match event.happened {
             EventDetail::Noted { text } => format!("{}: {text}", event.name),
             other => panic!("unexpected event {other:?}"),
@@ -177,13 +177,13 @@ fn only_cancelled_takeovers_emit_a_cancellation_event() {
 
 #[test]
 fn late_copy_needs_a_manual_takeover() {
-    for managers_know in [true, false] {
+    for is_lag_reported in [true, false] {
         let mut world = world_with_copies(3, &["data"]);
-        if managers_know {
+        if is_lag_reported {
             world.report_copy_state("data", CopyState::Late { as_of_ms: Some(1) });
         }
         let home = lose_home(&mut world);
-        if !managers_know {
+        if !is_lag_reported {
             report_takeover_ready(&mut world, "data", true);
         }
         world.run_data_planner(2 * LEASE_EXPIRY_S);
@@ -220,13 +220,13 @@ fn takeover_of_a_tasks_volumes_is_atomic() {
 #[test]
 fn wait_policy_disables_automatic_takeover() {
     let mut world = world_with_copies(3, &["data"]);
-    world.update(DB, |spec| spec.disconnect = DisconnectPolicy::Wait);
+    world.update_service(DB, |spec| spec.disconnect = DisconnectPolicy::Wait);
     world.run_data_planner(1);
     assert!(!world.second_copy("data").leased);
     world.report_copy_state("data", CopyState::Current);
     lose_home(&mut world);
     // The unreachable worker never receives this change.
-    world.update(DB, |spec| spec.disconnect = DisconnectPolicy::Replace);
+    world.update_service(DB, |spec| spec.disconnect = DisconnectPolicy::Replace);
     world.run_data_planner(2);
     assert_eq!(world.part("data").takeover(), None);
     let refusal =
@@ -238,18 +238,18 @@ fn wait_policy_disables_automatic_takeover() {
 fn drain_switches_to_second_copy_and_replaces_it() {
     let mut world = world_with_copies(5, &["data"]);
     let (home, second) = (world.part("data").home, world.second_copy("data").clone());
-    world.availability(home, NodeAvailability::Drain);
+    world.set_availability(home, NodeAvailability::Drain);
     world.run_data_planner(3);
     assert_eq!((world.db_node(), world.part("data").epoch), (Some(second.node), second.epoch));
     assert_eq!(world.second_copy("data").node, home, "the old home has the only other copy");
-    let new = fill_replacement(&mut world, "data");
+    let new = report_replacement_current(&mut world, "data");
     world.run_data_planner(1);
     assert_eq!(world.second_copy("data").node, new);
     assert!(![home, second.node].contains(&new));
 }
 
 /// Reports the replacement as current, and returns its node.
-pub(super) fn fill_replacement(world: &mut TestWorld, volume: &str) -> NodeId {
+pub(super) fn report_replacement_current(world: &mut TestWorld, volume: &str) -> NodeId {
     let SecondCopy { node, ticket, .. } = world.part(volume).replacement.clone().expect("placed");
     let state = CopyState::Current;
     let shipped = PartChange::Shipped { ticket, state, trouble: None, home_failed: false };
@@ -265,18 +265,18 @@ fn drain_blockers(world: &TestWorld, node: NodeId) -> Vec<String> {
 fn drained_node_keeps_copies_until_replacements_are_current() {
     let mut world = world_with_copies(3, &["data", "log"]);
     let old = world.second_copy("data").clone();
-    world.availability(old.node, NodeAvailability::Drain);
+    world.set_availability(old.node, NodeAvailability::Drain);
     assert_eq!(drain_blockers(&world, old.node).len(), 3, "the drain waits before the first plan");
     world.run_data_planner(1);
-    let new = fill_replacement(&mut world, "data");
+    let new = report_replacement_current(&mut world, "data");
     world.run_data_planner(60);
     assert_eq!(
-        (world.second_copy("data"), oldest_reader(&world.state)),
+        (world.second_copy("data"), min_reader_version(&world.state)),
         (&old, ClusterVersion::V0_4)
     );
     assert_eq!((world.state.discards().count(), drain_blockers(&world, old.node).len()), (0, 3));
 
-    fill_replacement(&mut world, "log");
+    report_replacement_current(&mut world, "log");
     world.run_data_planner(1);
     for volume in ["data", "log"] {
         let second = world.second_copy(volume);
@@ -284,13 +284,13 @@ fn drained_node_keeps_copies_until_replacements_are_current() {
         assert!(second.state == CopyState::Current && second.is_lease_confirmed());
     }
     assert_eq!(drain_blockers(&world, old.node), [""; 0]);
-    assert!(oldest_reader(&world.state) < ClusterVersion::V0_4);
+    assert!(min_reader_version(&world.state) < ClusterVersion::V0_4);
 }
 
 #[test]
 fn placing_replacement_wakes_its_node_and_the_home() {
     let mut world = world_with_copies(3, &["data"]);
-    world.availability(world.second_copy("data").node, NodeAvailability::Drain);
+    world.set_availability(world.second_copy("data").node, NodeAvailability::Drain);
     let before = world.state.clone();
     world.run_data_planner(1);
     let changes = world.state.changes(&before);
@@ -303,9 +303,9 @@ fn placing_replacement_wakes_its_node_and_the_home() {
 #[test]
 fn replacement_can_take_over_right_after_promotion() {
     let mut world = world_with_copies(3, &["data"]);
-    world.availability(world.second_copy("data").node, NodeAvailability::Drain);
+    world.set_availability(world.second_copy("data").node, NodeAvailability::Drain);
     world.run_data_planner(1);
-    let new = fill_replacement(&mut world, "data");
+    let new = report_replacement_current(&mut world, "data");
     world.run_data_planner(1);
     lose_home(&mut world);
     report_takeover_ready(&mut world, "data", false);
@@ -317,10 +317,10 @@ fn replacement_can_take_over_right_after_promotion() {
 fn promotion_of_replacements_is_atomic() {
     let mut world = world_with_copies(3, &["data", "log"]);
     let old = world.second_copy("data").node;
-    world.availability(old, NodeAvailability::Drain);
+    world.set_availability(old, NodeAvailability::Drain);
     world.run_data_planner(1);
-    fill_replacement(&mut world, "data");
-    fill_replacement(&mut world, "log");
+    report_replacement_current(&mut world, "data");
+    report_replacement_current(&mut world, "log");
     let mut planned = cluster_planner::data::plan(&world.state, world.now_ms.into(), &mut || 1);
     assert_eq!(planned.len(), 1, "{planned:?}");
 
@@ -328,7 +328,7 @@ fn promotion_of_replacements_is_atomic() {
     let state = CopyState::Late { as_of_ms: None };
     let late = PartChange::Shipped { ticket, state, trouble: None, home_failed: false };
     world.change_part("log", late).expect("reported");
-    world.change(planned.remove(0)).expect_err("one replacement is late");
+    world.change_data(planned.remove(0)).expect_err("one replacement is late");
     assert_eq!([world.second_copy("data").node, world.second_copy("log").node], [old; 2]);
 }
 
@@ -339,11 +339,11 @@ fn copy_that_completes_during_proposed_removal_is_kept() {
     world.create(DB.0, database_spec(1, &["data"]));
     world.run_data_planner(2);
     let old = world.second_copy("data").node;
-    world.availability(old, NodeAvailability::Drain);
+    world.set_availability(old, NodeAvailability::Drain);
     let planned = cluster_planner::data::plan(&world.state, world.now_ms.into(), &mut || 1);
     world.report_copy_state("data", CopyState::Current);
     for change in planned {
-        world.change(change).ok();
+        world.change_data(change).ok();
     }
     assert_eq!(world.second_copy("data").node, old);
     assert!(world.part("data").replacement.is_some());
@@ -356,9 +356,9 @@ fn replacement_older_than_a_restore_is_not_promoted() {
     let kept =
         vec![PartSnapshot { number: 1, at_ms: 1, service: DB, of_revision: 1, before_revision: 2 }];
     world.change_part("data", PartChange::Snapshots { kept, for_room: false }).expect("reported");
-    world.availability(old, NodeAvailability::Drain);
+    world.set_availability(old, NodeAvailability::Drain);
     world.run_data_planner(1);
-    fill_replacement(&mut world, "data");
+    report_replacement_current(&mut world, "data");
     super::restores::start_restore(&mut world, RestorePoint::Snapshot(1), false).expect("started");
     world.run_data_planner(1);
     world.report_finished("data", None);
@@ -371,7 +371,7 @@ fn replacement_older_than_a_restore_is_not_promoted() {
 fn drained_copy_takes_over_while_replacement_syncs() {
     let mut world = world_with_copies(3, &["data"]);
     let old = world.second_copy("data").node;
-    world.availability(old, NodeAvailability::Drain);
+    world.set_availability(old, NodeAvailability::Drain);
     world.run_data_planner(1);
     let home = lose_home(&mut world);
     assert_eq!(world.second_copy("data").node, old);
@@ -385,7 +385,7 @@ fn drained_copy_takes_over_while_replacement_syncs() {
 fn failing_replacement_moves_to_another_node() {
     let mut world = world_with_copies(4, &["data"]);
     let old = world.second_copy("data").node;
-    world.availability(old, NodeAvailability::Drain);
+    world.set_availability(old, NodeAvailability::Drain);
     world.run_data_planner(1);
     let SecondCopy { node, ticket, .. } = world.part("data").replacement.clone().expect("placed");
     let (state, error) = (CopyState::Late { as_of_ms: None }, Some("disk full".to_owned()));
@@ -437,7 +437,7 @@ fn late_replacement_is_promoted_only_after_long_outage() {
 
     let mut world = world_with_copies(3, &["data"]);
     let old = world.second_copy("data").node;
-    world.availability(old, NodeAvailability::Drain);
+    world.set_availability(old, NodeAvailability::Drain);
     world.run_data_planner(1);
     report_late_replacement(&mut world);
     world.disconnect(old);
@@ -457,17 +457,17 @@ fn drain_forecast_lists_moving_and_staying_copies() {
     let mut world = world_with_copies(3, &["data"]);
     let from = world.second_copy("data").node;
     let moves = forecast_drain(&world, from);
-    world.availability(from, NodeAvailability::Drain);
+    world.set_availability(from, NodeAvailability::Drain);
     world.run_data_planner(1);
     let to = Some(world.part("data").replacement.as_ref().expect("placed").node);
-    assert_eq!(moves, [CopyMove { part: world.part_at("data"), from, to }]);
+    assert_eq!(moves, [CopyMove { part: world.part_ref("data"), from, to }]);
     assert!(forecast_drain(&world, from).is_empty(), "the copy moves without the command too");
 
     let world = world_with_copies(2, &["data"]);
     let from = world.second_copy("data").node;
     assert_eq!(
         forecast_drain(&world, from),
-        [CopyMove { part: world.part_at("data"), from, to: None }]
+        [CopyMove { part: world.part_ref("data"), from, to: None }]
     );
 }
 
@@ -475,10 +475,10 @@ fn drain_forecast_lists_moving_and_staying_copies() {
 fn cancelling_a_drain_discards_the_replacement() {
     let mut world = world_with_copies(3, &["data"]);
     let old = world.second_copy("data").clone();
-    world.availability(old.node, NodeAvailability::Drain);
+    world.set_availability(old.node, NodeAvailability::Drain);
     world.run_data_planner(1);
     assert!(world.part("data").replacement.is_some());
-    world.availability(old.node, NodeAvailability::Active);
+    world.set_availability(old.node, NodeAvailability::Active);
     world.run_data_planner(1);
     assert_eq!((world.second_copy("data"), &world.part("data").replacement), (&old, &None));
 }
@@ -487,7 +487,7 @@ fn cancelling_a_drain_discards_the_replacement() {
 fn drain_does_not_wait_for_unplaceable_copy() {
     let mut world = world_with_copies(2, &["data"]);
     let old = world.second_copy("data").clone();
-    world.availability(old.node, NodeAvailability::Drain);
+    world.set_availability(old.node, NodeAvailability::Drain);
     world.run_data_planner(1);
     assert_eq!((world.second_copy("data"), drain_blockers(&world, old.node)), (&old, vec![]));
 }

@@ -10,8 +10,8 @@ use cluster_planner::explain;
 
 use super::backups::world_with_backup;
 use super::copies::lose_home;
-use super::interruptions::dump_backup;
-use super::restores::{file_backup, start_restore};
+use super::interruptions::dump_restore_point;
+use super::restores::{file_restore_point, start_restore};
 use super::*;
 
 fn world_with_dumps() -> TestWorld {
@@ -30,7 +30,7 @@ fn receives_connections(world: &TestWorld) -> bool {
 #[test]
 fn empty_database_gets_no_connections_until_restored() {
     let mut world = world_with_dumps();
-    world.change(DataChange::LoseMachines).expect("accepted");
+    world.change_data(DataChange::LoseMachines).expect("accepted");
     world.containers.clear();
     world.disks.reset();
     world.join(NodeId(7), 1024 * MIB);
@@ -50,17 +50,17 @@ fn empty_database_gets_no_connections_until_restored() {
 fn empty_database_gets_no_connections_when_restore_is_replaced() {
     let mut world = world_with_dumps();
     lose_home(&mut world);
-    start_restore(&mut world, dump_backup(), true).expect("started");
+    start_restore(&mut world, dump_restore_point(), true).expect("started");
     world.run_data_planner(2);
     assert!(!receives_connections(&world));
-    start_restore(&mut world, file_backup(), false).expect("replaces the first restore");
+    start_restore(&mut world, file_restore_point(), false).expect("replaces the first restore");
     assert!(!receives_connections(&world));
 }
 
 #[test]
 fn healthy_dependency_waits_for_its_dump() {
     let mut world = world_with_dumps();
-    start_restore(&mut world, dump_backup(), false).expect("started");
+    start_restore(&mut world, dump_restore_point(), false).expect("started");
     let id = ServiceId(9);
     let change = ServiceChange::Create { id, spec: Arc::new(spec("app", 1)) };
     let (service, condition) = ("db".into(), DependencyCondition::Healthy);

@@ -4,12 +4,12 @@
 //! authoritative copy.
 
 use cluster_model::ClusterVersion;
-use cluster_model::testing::oldest_reader;
+use cluster_model::testing::min_reader_version;
 use cluster_model::volume::PartScope;
 use cluster_model::volume::backups::BackupRun;
 
 use super::interruptions::backup_settings;
-use super::restores::file_backup;
+use super::restores::file_restore_point;
 use super::*;
 use crate::node_resources::edit_node;
 
@@ -20,7 +20,7 @@ fn with_snapshots() -> ProtectionSpec {
     ProtectionSpec { snapshots: Some(1), backup_every_ms: HOUR_MS, ..ProtectionSpec::default() }
 }
 
-fn with_stop() -> ProtectionSpec {
+fn with_backup_stop() -> ProtectionSpec {
     ProtectionSpec { backup_stop: true, backup_every_ms: HOUR_MS, ..ProtectionSpec::default() }
 }
 
@@ -28,7 +28,7 @@ fn with_stop() -> ProtectionSpec {
 fn world_with_two_volumes(data: ProtectionSpec, log: ProtectionSpec) -> TestWorld {
     let mut world = TestWorld::with_nodes(1);
     world.disks.allows_lost_writes = true;
-    world.change(backup_settings("/backups")).expect("set");
+    world.change_data(backup_settings("/backups")).expect("set");
     world.create_protected_volume("data", data);
     world.create_protected_volume("log", log);
     world.create(DB.0, database_spec(1, &VOLUMES));
@@ -52,9 +52,9 @@ fn volumes_with_same_schedule_are_backed_up_together() {
     let mut world = world_with_two_volumes(with_snapshots(), with_snapshots());
     world.run_data_planner(1);
     let [data, log] = backup_runs(&world)[..] else { panic!("{:?}", backup_runs(&world)) };
-    assert_eq!(data.set, VOLUMES.map(|volume| world.part_at(volume)));
+    assert_eq!(data.set, VOLUMES.map(|volume| world.part_ref(volume)));
     assert!(data.set == log.set && data.ticket != log.ticket && !data.awaits_repository);
-    assert_eq!(oldest_reader(&world.state), ClusterVersion::V0_4);
+    assert_eq!(min_reader_version(&world.state), ClusterVersion::V0_4);
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn incompatible_volumes_are_backed_up_separately() {
 #[test]
 fn shared_volume_does_not_merge_replica_backup_sets() {
     let mut world = TestWorld::with_nodes(1);
-    world.change(backup_settings("/backups")).expect("set");
+    world.change_data(backup_settings("/backups")).expect("set");
     for volume in VOLUMES {
         world.create_protected_volume(volume, with_snapshots());
     }
@@ -91,12 +91,12 @@ fn shared_volume_does_not_merge_replica_backup_sets() {
     let group = groups.group_of("data", FIRST_PART).expect("the part has a group");
     assert_eq!(group.parts.len(), 5);
     let candidates = cluster_planner::data::backup_sets::candidates(group, "data", FIRST_PART);
-    assert_eq!(candidates, [&world.part_at("log")]);
+    assert_eq!(candidates, [&world.part_ref("log")]);
 }
 
 #[test]
 fn task_stops_once_after_the_repository_is_opened() {
-    let mut world = world_with_two_volumes(with_stop(), with_stop());
+    let mut world = world_with_two_volumes(with_backup_stop(), with_backup_stop());
     world.run_data_planner(2);
     open_repositories(&mut world);
     assert!(
@@ -111,7 +111,7 @@ fn task_stops_once_after_the_repository_is_opened() {
 
 #[test]
 fn backups_work_with_older_workers_and_managers() {
-    let mut world = world_with_two_volumes(with_stop(), with_stop());
+    let mut world = world_with_two_volumes(with_backup_stop(), with_backup_stop());
     let plan = |world: &TestWorld| {
         let now = PlanTime { adjustment: world.last_clock_jump, ..world.now_ms.into() };
         cluster_planner::data::plan(&world.state, now, &mut || 7).remove(0)
@@ -125,8 +125,10 @@ fn backups_work_with_older_workers_and_managers() {
     );
     edit_node(&mut world, NodeId(1), |node| node.worker.version = ClusterVersion::V0_3);
     assert_eq!(plan(&world), older);
-    world.change(older).expect("started");
-    assert!(world.part("data").is_closed() && oldest_reader(&world.state) < ClusterVersion::V0_4);
+    world.change_data(older).expect("started");
+    assert!(
+        world.part("data").is_closed() && min_reader_version(&world.state) < ClusterVersion::V0_4
+    );
 }
 
 #[test]
@@ -135,10 +137,12 @@ fn restore_of_a_set_is_atomic() {
     let epochs = |world: &TestWorld| VOLUMES.map(|volume| world.part(volume).epoch);
     let before = epochs(&world);
     for (ticket, error) in [(10, Some("no room")), (20, None)] {
-        let parts =
-            VOLUMES.iter().map(|volume| (world.part_at(volume), file_backup(), None)).collect();
+        let parts = VOLUMES
+            .iter()
+            .map(|volume| (world.part_ref(volume), file_restore_point(), None))
+            .collect();
         world
-            .change(DataChange::RestoreSet { parts, home_is_off: false, ticket })
+            .change_data(DataChange::RestoreSet { parts, home_is_off: false, ticket })
             .expect("started");
         world.run_data_planner(1);
         world.report_finished("data", None);

@@ -15,12 +15,12 @@ use super::backups::world_with_backup;
 use super::copies::{
     LEASE_EXPIRY_S, lose_home, order_takeover, report_takeover_ready, world_with_copies,
 };
-use super::restores::{file_backup, start_restore};
+use super::restores::{file_restore_point, start_restore};
 use super::*;
 use crate::node_resources::edit_node;
 use crate::world::UNREADY_IMAGE;
 
-pub(super) fn dump_backup() -> RestorePoint {
+pub(super) fn dump_restore_point() -> RestorePoint {
     RestorePoint::Backup { id: "00ff00ff".into(), command: "read".into() }
 }
 
@@ -42,8 +42,8 @@ fn set_protection(world: &mut TestWorld, protection: ProtectionSpec) {
 /// Creates a database with an up-to-date second copy, and starts restoring a dump into it.
 fn world_restoring_dump() -> TestWorld {
     let mut world = world_with_copies(3, &["data"]);
-    world.change(backup_settings("/backups")).expect("set");
-    start_restore(&mut world, dump_backup(), false).expect("started");
+    world.change_data(backup_settings("/backups")).expect("set");
+    start_restore(&mut world, dump_restore_point(), false).expect("started");
     world
 }
 
@@ -64,8 +64,12 @@ fn home_loss_during_restore_needs_a_user_decision() {
 
     let mut world = world_restoring_dump();
     let home = lose_home(&mut world);
-    let second_restore =
-        PartChange::Restore { from: file_backup(), node: None, home_is_off: true, ticket: 6 };
+    let second_restore = PartChange::Restore {
+        from: file_restore_point(),
+        node: None,
+        home_is_off: true,
+        ticket: 6,
+    };
     world.disks.reset();
     world.change_part("data", second_restore).expect("replaces the first restore");
     world.run_data_planner(1);
@@ -86,10 +90,10 @@ fn partial_dump_prevents_takeover_after_home_removal() {
 #[test]
 fn dump_restore_without_serving_task_is_replaceable_or_ends() {
     let mut world = world_restoring_dump();
-    start_restore(&mut world, file_backup(), false).expect_err("the dump is being restored");
+    start_restore(&mut world, file_restore_point(), false).expect_err("the dump is being restored");
     world.set_image(DB, UNREADY_IMAGE);
     world.run_data_planner(2);
-    start_restore(&mut world, file_backup(), false).expect("no task serves");
+    start_restore(&mut world, file_restore_point(), false).expect("no task serves");
 
     let mut world = world_restoring_dump();
     world.scale(DB, 0);
@@ -103,10 +107,10 @@ fn part_awaiting_dump_stays_closed_after_failed_restore() {
     world.report_finished("data", None);
     let home = world.part("data").home;
     remove_node(&mut world, home, true).expect("removed");
-    start_restore(&mut world, dump_backup(), false).expect("started");
+    start_restore(&mut world, dump_restore_point(), false).expect("started");
     world.run_data_planner(2);
     assert!(world.db_node().is_some());
-    start_restore(&mut world, file_backup(), false).expect("replaces the first restore");
+    start_restore(&mut world, file_restore_point(), false).expect("replaces the first restore");
     world.run_data_planner(1);
     world.report_finished("data", Some("no way"));
     world.run_data_planner(2);
@@ -118,7 +122,7 @@ fn returning_home_starts_no_task_before_restore_is_placed() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
     let home = lose_home(&mut world);
-    start_restore(&mut world, dump_backup(), true).expect("started");
+    start_restore(&mut world, dump_restore_point(), true).expect("started");
     world.join(home, 1024 * MIB);
     world.settle();
     assert_eq!(world.db_node(), None, "its copy is about to be set aside");
@@ -131,7 +135,7 @@ fn restore_of_set_aside_data_retries_on_its_node() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
     let first = lose_home(&mut world);
-    start_restore(&mut world, file_backup(), true).expect("started");
+    start_restore(&mut world, file_restore_point(), true).expect("started");
     world.run_data_planner(1);
     world.report_finished("data", None);
     world.join(first, 1024 * MIB);
@@ -171,14 +175,14 @@ fn removing_node_with_last_copy_requires_force() {
 #[test]
 fn backup_ends_when_its_source_copy_is_replaced() {
     let mut world = world_with_copies(3, &["data"]);
-    world.change(backup_settings("/backups")).expect("set");
+    world.change_data(backup_settings("/backups")).expect("set");
     set_protection(&mut world, ProtectionSpec { backup_every_ms: 3_600_000, ..with_second_copy() });
     world.run_data_planner(1);
     let node = world.second_copy("data").node;
     assert!(world.part("data").backups.run.iter().any(|run| run.node == node));
-    world.availability(node, NodeAvailability::Drain);
+    world.set_availability(node, NodeAvailability::Drain);
     world.run_data_planner(1);
-    super::copies::fill_replacement(&mut world, "data");
+    super::copies::report_replacement_current(&mut world, "data");
     world.run_data_planner(1);
     assert_eq!(world.part("data").backups.run, None);
 }
@@ -186,11 +190,11 @@ fn backup_ends_when_its_source_copy_is_replaced() {
 #[test]
 fn target_change_preserves_running_restores_and_backed_up_parts() {
     let mut world = world_restoring_dump();
-    world.change(backup_settings("")).expect_err("a restore reads from the target");
+    world.change_data(backup_settings("")).expect_err("a restore reads from the target");
 
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
-    world.change(backup_settings("/other")).expect("set");
+    world.change_data(backup_settings("/other")).expect("set");
     let home = world.part("data").home;
     remove_node(&mut world, home, true).expect("removed");
     world.run_data_planner(2);
@@ -214,15 +218,15 @@ fn abandoned_revision_never_mounts_rolled_back_shared_part() {
     let kept =
         vec![PartSnapshot { number: 1, at_ms: 1, service: DB, of_revision: 1, before_revision: 2 }];
     let change = PartChange::Snapshots { kept, for_room: false };
-    world.change(DataChange::Part { at: at.clone(), change }).expect("reported");
+    world.change_data(DataChange::Part { at: at.clone(), change }).expect("reported");
     let (version, parts) =
         (world.state.service(DB).expect("exists").version, vec![(at.clone(), 1)]);
     world
-        .change(DataChange::RollBack { id: DB, version, to: 1, parts, ticket: 9 })
+        .change_data(DataChange::RollBack { id: DB, version, to: 1, parts, ticket: 9 })
         .expect("started");
     world.settle();
     let change = PartChange::Finished { ticket: 9, error: None, backup: None };
-    world.change(DataChange::Part { at, change }).expect("reported");
+    world.change_data(DataChange::Part { at, change }).expect("reported");
     for _ in 0..100 {
         world.run_for(200);
         assert_eq!(world.serving_count(DB, 2), 0);
@@ -244,7 +248,7 @@ fn drain_sends_no_btrfs_data_to_older_workers() {
             description.worker.version = ClusterVersion::V0_2
         });
     }
-    world.availability(home, NodeAvailability::Drain);
+    world.set_availability(home, NodeAvailability::Drain);
     world.run_data_planner(2);
     assert_eq!(world.db_node(), Some(home));
     world.join(others[1], 1024 * MIB);

@@ -55,7 +55,7 @@ fn parts_of_a_slot_are_grouped_without_a_task() {
     let world = world_with_stopped_service(2);
     let found =
         companion_parts(&world.state, &PartGroups::from_state(&world.state), "data", FIRST_PART);
-    assert_eq!(found, [(world.part_at("log"), world.part("log"))]);
+    assert_eq!(found, [(world.part_ref("log"), world.part("log"))]);
 }
 
 #[test]

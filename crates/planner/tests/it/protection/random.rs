@@ -11,8 +11,8 @@ use cluster_model::volume::restore::PartSnapshot;
 use cluster_model::{NodeAvailability, State};
 use proptest::prelude::*;
 
-use super::interruptions::{backup_settings, dump_backup};
-use super::restores::file_backup;
+use super::interruptions::{backup_settings, dump_restore_point};
+use super::restores::file_restore_point;
 use super::*;
 
 const NODE_COUNT: u64 = 4;
@@ -83,12 +83,12 @@ fn step(world: &mut TestWorld, volume: &str, op: &VolumeOp) -> Option<()> {
     };
     let command = match *op {
         VolumeOp::Wait(ms) => {
-            world.advance(ms);
+            world.advance_time(ms);
             return None;
         }
         VolumeOp::Disconnect(node) => {
             world.disconnect(node.map_or(part.home, NodeId));
-            world.advance(4_000);
+            world.advance_time(4_000);
             return None;
         }
         VolumeOp::Join(node) => {
@@ -97,7 +97,7 @@ fn step(world: &mut TestWorld, volume: &str, op: &VolumeOp) -> Option<()> {
             return None;
         }
         VolumeOp::Drain(node) => {
-            world.availability(NodeId(node), NodeAvailability::Drain);
+            world.set_availability(NodeId(node), NodeAvailability::Drain);
             return None;
         }
         VolumeOp::Scale(replicas) => {
@@ -137,7 +137,7 @@ fn step(world: &mut TestWorld, volume: &str, op: &VolumeOp) -> Option<()> {
         }
         VolumeOp::TakeOver => {
             let parts =
-                VOLUMES.iter().filter(|v| find_part(world, v).is_some()).map(|v| world.part_at(v));
+                VOLUMES.iter().filter(|v| find_part(world, v).is_some()).map(|v| world.part_ref(v));
             let change = DataChange::OrderTakeover {
                 parts: parts.collect(),
                 cause: TakeoverCause::Off,
@@ -159,15 +159,15 @@ fn step(world: &mut TestWorld, volume: &str, op: &VolumeOp) -> Option<()> {
             }];
             world.apply(to_command(PartChange::Snapshots { kept, for_room: false })).ok()?;
             let from = match kind {
-                0 => file_backup(),
-                1 => dump_backup(),
+                0 => file_restore_point(),
+                1 => dump_restore_point(),
                 2 => RestorePoint::Snapshot(1),
                 _ => RestorePoint::Aside(part.asides.last()?.number),
             };
             to_command(PartChange::Restore { from, node: None, home_is_off: true, ticket })
         }
         VolumeOp::Cancel => {
-            let restores = vec![(world.part_at(volume), part.restore.as_ref()?.ticket)];
+            let restores = vec![(world.part_ref(volume), part.restore.as_ref()?.ticket)];
             Command::ChangeData { change: DataChange::CancelRestores { restores }, at_ms }
         }
         VolumeOp::Reset => Command::ResetPart { volume: name, part: FIRST_PART, at_ms },
@@ -201,7 +201,7 @@ fn check_invariants(before: &State, after: &TestWorld, volume: &str, op: &Volume
 fn run_ops(ops: &[(bool, VolumeOp)], volumes: &[&str]) {
     let mut world = TestWorld::with_nodes(NODE_COUNT);
     world.disks.allows_lost_writes = true;
-    world.change(backup_settings("/backups")).expect("set");
+    world.change_data(backup_settings("/backups")).expect("set");
     for volume in volumes {
         world.create_protected_volume(
             volume,
@@ -230,7 +230,7 @@ fn run_ops(ops: &[(bool, VolumeOp)], volumes: &[&str]) {
             if find_part(&world, volume)
                 .is_some_and(|part| (part.home != new_node || part.is_closed()) && round > 1)
             {
-                let (from, node) = (file_backup(), Some(new_node));
+                let (from, node) = (file_restore_point(), Some(new_node));
                 let restore = PartChange::Restore {
                     from,
                     node,
@@ -242,7 +242,7 @@ fn run_ops(ops: &[(bool, VolumeOp)], volumes: &[&str]) {
                 step(&mut world, volume, &VolumeOp::Finish { fails: false });
             }
         }
-        world.advance(31_000);
+        world.advance_time(31_000);
         world.run_data_planner(1);
     }
     let parts: Vec<_> = volumes.iter().map(|volume| find_part(&world, volume)).collect();

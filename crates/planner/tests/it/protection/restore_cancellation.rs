@@ -8,17 +8,17 @@ use cluster_model::volume::restore::PartSnapshot;
 
 use super::backups::world_with_backup;
 use super::copies::{lose_home, world_with_copies};
-use super::interruptions::{backup_settings, dump_backup};
-use super::restores::{file_backup, start_restore};
+use super::interruptions::{backup_settings, dump_restore_point};
+use super::restores::{file_restore_point, start_restore};
 use super::*;
 
 fn cancel(world: &mut TestWorld, volumes: &[&str]) -> Result<ApplyReply, ApplyError> {
     let restore_ref = |volume: &&str| {
         let restore = world.part(volume).restore.as_ref().expect("a restore is running");
-        (world.part_at(volume), restore.ticket)
+        (world.part_ref(volume), restore.ticket)
     };
     let restores = volumes.iter().map(restore_ref).collect();
-    world.change(DataChange::CancelRestores { restores })
+    world.change_data(DataChange::CancelRestores { restores })
 }
 
 #[test]
@@ -26,11 +26,13 @@ fn cancelled_restore_discards_its_copy_and_keeps_old_data() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
     let (home, epoch) = (world.part("data").home, world.part("data").epoch);
-    start_restore(&mut world, file_backup(), false).expect("started");
+    start_restore(&mut world, file_restore_point(), false).expect("started");
     world.run_data_planner(1);
     assert_eq!(world.db_node(), None);
-    let stale = vec![(world.part_at("data"), 4)];
-    world.change(DataChange::CancelRestores { restores: stale }).expect_err("the ticket is stale");
+    let stale = vec![(world.part_ref("data"), 4)];
+    world
+        .change_data(DataChange::CancelRestores { restores: stale })
+        .expect_err("the ticket is stale");
 
     cancel(&mut world, &["data"]).expect("cancelled");
     assert!(world.state.discards().any(|(node, copy)| node == home && copy.epoch > epoch));
@@ -45,7 +47,7 @@ fn restore_into_empty_part_is_replaceable_but_not_cancellable() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
     let home = lose_home(&mut world);
-    start_restore(&mut world, dump_backup(), true).expect("started");
+    start_restore(&mut world, dump_restore_point(), true).expect("started");
     world.run_data_planner(2);
     let number = world.part("data").asides[0].number;
     let refusal = cancel(&mut world, &["data"]).expect_err("the part would be empty").to_string();
@@ -58,8 +60,8 @@ fn restore_into_empty_part_is_replaceable_but_not_cancellable() {
 #[test]
 fn cancelling_restores_of_a_task_is_atomic() {
     let mut world = world_with_copies(3, &["data", "log"]);
-    world.change(backup_settings("/backups")).expect("set");
-    start_restore(&mut world, file_backup(), false).expect("started");
+    world.change_data(backup_settings("/backups")).expect("set");
+    start_restore(&mut world, file_restore_point(), false).expect("started");
     let kept =
         vec![PartSnapshot { number: 1, at_ms: 1, service: DB, of_revision: 1, before_revision: 2 }];
     world.change_part("log", PartChange::Snapshots { kept, for_room: false }).expect("reported");

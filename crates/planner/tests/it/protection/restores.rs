@@ -20,7 +20,7 @@ pub(super) fn start_restore(
     world.change_part("data", PartChange::Restore { from, node: None, home_is_off, ticket: 5 })
 }
 
-pub(super) fn file_backup() -> RestorePoint {
+pub(super) fn file_restore_point() -> RestorePoint {
     RestorePoint::Backup { id: "00ff00ff".into(), command: String::new() }
 }
 
@@ -29,14 +29,14 @@ fn restore_stops_the_task_and_can_be_undone() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
     let epoch = world.part("data").epoch;
-    start_restore(&mut world, file_backup(), false).expect("started");
+    start_restore(&mut world, file_restore_point(), false).expect("started");
     world.run_data_planner(1);
     assert_eq!(world.db_node(), None);
     world.report_finished("data", Some("no way"));
     world.run_data_planner(1);
     assert!(world.db_node().is_some() && world.part("data").epoch == epoch, "nothing has changed");
 
-    start_restore(&mut world, file_backup(), false).expect("started");
+    start_restore(&mut world, file_restore_point(), false).expect("started");
     world.run_data_planner(1);
     world.disks.reset();
     world.report_finished("data", None);
@@ -62,7 +62,7 @@ fn restore_is_not_blocked_by_failed_move() {
         .expect("started");
     world.run_data_planner(1);
     assert!(world.part("data").trouble.is_some() && world.db_node().is_some());
-    start_restore(&mut world, file_backup(), false).expect("started");
+    start_restore(&mut world, file_restore_point(), false).expect("started");
     world.run_data_planner(1);
     assert_eq!(world.db_node(), None);
 }
@@ -74,11 +74,11 @@ fn restore_on_another_node_requires_home_is_off() {
     let home = world.part("data").home;
     world.disconnect(home);
     world.run_data_planner(5);
-    let refusal = start_restore(&mut world, file_backup(), false)
+    let refusal = start_restore(&mut world, file_restore_point(), false)
         .expect_err("the home may still be running")
         .to_string();
     assert!(refusal.contains("--home-is-off"), "{refusal}");
-    start_restore(&mut world, file_backup(), true).expect("started");
+    start_restore(&mut world, file_restore_point(), true).expect("started");
     world.run_data_planner(1);
     world.report_finished("data", None);
     world.run_data_planner(1);
@@ -94,7 +94,7 @@ fn recovery_starts_no_task_before_its_data_is_restored() {
     let cache =
         world.create(2, ServiceSpec { name: "cache".into(), ..database_spec(1, &["cache"]) });
     world.run_data_planner(1);
-    world.change(DataChange::LoseMachines).expect("accepted");
+    world.change_data(DataChange::LoseMachines).expect("accepted");
     world.containers.clear();
     world.disks.reset();
     world.join(NodeId(7), 1024 * MIB);
@@ -113,11 +113,11 @@ fn recovery_starts_no_task_before_its_data_is_restored() {
 fn recovery_clears_earlier_restore_failure() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
-    start_restore(&mut world, file_backup(), false).expect("started");
+    start_restore(&mut world, file_restore_point(), false).expect("started");
     world.run_data_planner(1);
     world.report_finished("data", Some("no room"));
     assert!(world.part("data").restored.is_some());
-    world.change(DataChange::LoseMachines).expect("accepted");
+    world.change_data(DataChange::LoseMachines).expect("accepted");
     let part = world.part("data");
     assert!(part.restore.is_some() && part.restored.is_none(), "{part:?}");
 }
@@ -128,7 +128,7 @@ fn empty_part_awaiting_dump_is_not_backed_up() {
     let mut world =
         world_with_backup(ProtectionSpec { backup_command, restore_command, ..Default::default() });
     world.report_finished("data", Some("no way"));
-    world.change(DataChange::LoseMachines).expect("accepted");
+    world.change_data(DataChange::LoseMachines).expect("accepted");
     world.containers.clear();
     world.disks.reset();
     world.join(NodeId(7), 1024 * MIB);
@@ -169,7 +169,7 @@ fn report_snapshots(world: &mut TestWorld, slot: u32, revisions: &[(u32, u32)]) 
         before_revision,
     });
     let change = PartChange::Snapshots { kept: kept.collect(), for_room: false };
-    world.change(DataChange::for_part("data", part, epoch, change)).expect("reported");
+    world.change_data(DataChange::for_part("data", part, epoch, change)).expect("reported");
 }
 
 fn rollback_snapshots(world: &TestWorld) -> Result<Vec<(PartAt, u64)>, String> {
@@ -186,11 +186,11 @@ fn abandoned_revision_never_mounts_rolled_back_data() {
         world.state.service(DB).expect("exists").version,
     );
     let change = DataChange::RollBack { id: DB, version, to: 1, parts: parts.clone(), ticket: 10 };
-    world.change(change).expect("started");
+    world.change_data(change).expect("started");
     world.settle();
     for (ticket, (at, _)) in (10..).zip(parts) {
         let change = PartChange::Finished { ticket, error: None, backup: None };
-        world.change(DataChange::Part { at, change }).expect("reported");
+        world.change_data(DataChange::Part { at, change }).expect("reported");
     }
     let started_abandoned = |world: &TestWorld| {
         world.tasks(DB).iter().filter(|task| task.revision == 2 && task.has_started()).count()
@@ -214,10 +214,10 @@ fn data_rollback_needs_all_snapshots_even_after_service_rollback() {
     assert!(refusal.contains("data/2 has no snapshot"), "{refusal}");
     (2..=3).for_each(|slot| report_snapshots(&mut world, slot, &[(1, 2), (2, 1)]));
     let parts = rollback_snapshots(&world).expect("all parts have a snapshot");
-    assert_eq!((parts.len(), &parts[0]), (3, &(world.part_at("data"), 1)));
+    assert_eq!((parts.len(), &parts[0]), (3, &(world.part_ref("data"), 1)));
     let version = world.state.service(DB).expect("exists").version;
     world
-        .change(DataChange::RollBack { id: DB, version, to: 1, parts, ticket: 1 })
+        .change_data(DataChange::RollBack { id: DB, version, to: 1, parts, ticket: 1 })
         .expect("started");
     assert!(world.part("data").restore.is_some());
 }

@@ -5,7 +5,7 @@
 
 use cluster_model::ClusterVersion;
 use cluster_model::RolloutState;
-use cluster_model::testing::oldest_reader;
+use cluster_model::testing::min_reader_version;
 use cluster_model::volume::change::RestorePoint;
 use cluster_model::volume::restore::{PartSnapshot, RestoreOrigin};
 use cluster_planner::data::{select_rollback_snapshots, volumes_without_snapshots};
@@ -57,7 +57,7 @@ fn only_failed_slot_of_paused_update_rolls_back() {
     report_snapshots(&mut world, "log");
     assert_eq!(
         rollback_snapshots(&world),
-        Ok(vec![(world.part_at("data"), 1), (world.part_at("log"), 1)])
+        Ok(vec![(world.part_ref("data"), 1), (world.part_ref("log"), 1)])
     );
 }
 
@@ -103,7 +103,7 @@ fn rollback_is_refused_if_a_snapshot_is_missing() {
 fn volume_without_snapshots_is_skipped_and_listed() {
     let mut world = world_with_paused_update(0);
     world.roll_back(DB).expect("rolled back");
-    assert_eq!(rollback_snapshots(&world), Ok(vec![(world.part_at("data"), 1)]));
+    assert_eq!(rollback_snapshots(&world), Ok(vec![(world.part_ref("data"), 1)]));
     let service = world.state.service(DB).expect("exists");
     assert_eq!(volumes_without_snapshots(&world.state, service, 1), ["log"]);
 }
@@ -112,14 +112,16 @@ fn volume_without_snapshots_is_skipped_and_listed() {
 fn roll_back_data(world: &mut TestWorld, ticket: u64, error: Option<&str>) {
     let parts = rollback_snapshots(world).expect("both have a snapshot");
     let version = world.state.service(DB).expect("exists").version;
-    world.change(DataChange::RollBack { id: DB, version, to: 1, parts, ticket }).expect("started");
+    world
+        .change_data(DataChange::RollBack { id: DB, version, to: 1, parts, ticket })
+        .expect("started");
     world.run_data_planner(1);
     world.report_finished("data", None);
     world.report_finished("log", error);
     world.run_data_planner(5);
 }
 
-fn after_failed_rollback() -> TestWorld {
+fn world_after_failed_rollback() -> TestWorld {
     let mut world = world_with_paused_update(3);
     report_snapshots(&mut world, "log");
     roll_back_data(&mut world, 10, Some("no space left"));
@@ -128,7 +130,7 @@ fn after_failed_rollback() -> TestWorld {
 
 #[test]
 fn old_revision_waits_until_failed_rollback_is_retried() {
-    let mut world = after_failed_rollback();
+    let mut world = world_after_failed_rollback();
     let waiting = world.slot_task(DB, 1);
     assert_eq!((waiting.node, world.serving_count(DB, 1)), (None, 1));
     let explanation = explain::task(&world.state, waiting.id, world.now_ms);
@@ -144,20 +146,20 @@ fn old_revision_waits_until_failed_rollback_is_retried() {
 
 #[test]
 fn new_revision_starts_after_failed_data_rollback() {
-    let mut world = after_failed_rollback();
+    let mut world = world_after_failed_rollback();
     world.set_image(DB, "db:3");
     world.settle_with_timers();
     assert_eq!(world.serving_count(DB, 3), 2);
 }
 
 /// Rolls both volumes back as a set. The restore of `log` fails.
-fn after_failed_set_rollback(is_data_first: bool) -> TestWorld {
+fn world_after_failed_set_rollback(is_data_first: bool) -> TestWorld {
     let mut world = world_with_paused_update(3);
     report_snapshots(&mut world, "log");
     let parts = rollback_snapshots(&world).expect("both have a snapshot");
     let version = world.state.service(DB).expect("exists").version;
     let change = DataChange::RollBackSets { id: DB, version, to: 1, parts, ticket: 10 };
-    world.change(change).expect("started");
+    world.change_data(change).expect("started");
     world.run_data_planner(1);
     let mut reports = [("log", Some("no space left")), ("data", None)];
     if is_data_first {
@@ -174,12 +176,12 @@ fn after_failed_set_rollback(is_data_first: bool) -> TestWorld {
 #[test]
 fn rollback_is_undone_if_another_volume_fails() {
     for is_data_first in [true, false] {
-        let mut world = after_failed_set_rollback(is_data_first);
+        let mut world = world_after_failed_set_rollback(is_data_first);
         let replaced = world.part("data").asides[0].number;
         let undo = world.part("data").restore.clone().expect("the rollback is undone");
         assert!(matches!(undo.origin, RestoreOrigin::Aside { number, .. } if number == replaced));
         assert_eq!(
-            (undo.node, oldest_reader(&world.state)),
+            (undo.node, min_reader_version(&world.state)),
             (Some(world.part("data").home), ClusterVersion::V0_4)
         );
 
@@ -191,13 +193,13 @@ fn rollback_is_undone_if_another_volume_fails() {
                 .error
                 .is_some_and(|error| error.contains("log/1") && error.contains("no space"))
         );
-        assert!(world.state.failed_rollback(world.part("data")).is_some());
+        assert!(world.state.service_with_failed_rollback(world.part("data")).is_some());
     }
 }
 
 #[test]
 fn no_revision_starts_until_a_failed_rollback_is_undone() {
-    let mut world = after_failed_set_rollback(true);
+    let mut world = world_after_failed_set_rollback(true);
     world.report_finished("data", Some("the disk is busy"));
     world.set_image(DB, "db:3");
     world.run_data_planner(15);
@@ -214,7 +216,7 @@ fn set_aside_data_of_a_rollback_is_restored_as_a_set() {
     let parts = rollback_snapshots(&world).expect("both have a snapshot");
     let version = world.state.service(DB).expect("exists").version;
     let change = DataChange::RollBackSets { id: DB, version, to: 1, parts, ticket: 10 };
-    world.change(change).expect("started");
+    world.change_data(change).expect("started");
     for volume in ["data", "log"] {
         world.run_data_planner(1);
         world.report_finished(volume, None);
@@ -225,11 +227,11 @@ fn set_aside_data_of_a_rollback_is_restored_as_a_set() {
     assert_eq!(data.at_ms, log.at_ms, "clients recognize the set by this time");
 
     let parts = vec![
-        (world.part_at("data"), RestorePoint::Aside(data.number), None),
-        (world.part_at("log"), RestorePoint::Aside(log.number), None),
+        (world.part_ref("data"), RestorePoint::Aside(data.number), None),
+        (world.part_ref("log"), RestorePoint::Aside(log.number), None),
     ];
     world
-        .change(DataChange::RestoreSet { parts, home_is_off: false, ticket: 20 })
+        .change_data(DataChange::RestoreSet { parts, home_is_off: false, ticket: 20 })
         .expect("started");
     world.run_data_planner(1);
     world.report_finished("data", None);

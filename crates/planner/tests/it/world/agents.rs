@@ -8,7 +8,7 @@ use super::{BAD_IMAGE, CRASH_IMAGE, LONG_JOB_IMAGE, TestWorld, UNREADY_IMAGE};
 
 impl TestWorld {
     /// Returns the next state that the agent would report for `task`, if any.
-    fn next_report(&self, task: &Task) -> Option<ObservedState> {
+    fn next_observed_state(&self, task: &Task) -> Option<ObservedState> {
         let is_job = self.state.service(task.service)?.spec.mode.is_job();
         let image = self.state.service(task.service)?.task_spec(task.revision)?;
         let image = if self.images_fixed { "good" } else { image.container.image.as_str() };
@@ -65,9 +65,10 @@ impl TestWorld {
             .state
             .tasks_of_node(id)
             .filter_map(|task| {
-                let mut report = status_report(task.id, self.next_report(task)?, self.now_ms);
+                let mut report =
+                    status_report(task.id, self.next_observed_state(task)?, self.now_ms);
                 report.ready &= self.images_fixed || !self.runs_image(task, UNREADY_IMAGE);
-                report.readiness = task.status.readiness + 1;
+                report.readiness = task.status.readiness_seq + 1;
                 Some((id, report))
             })
             .collect();

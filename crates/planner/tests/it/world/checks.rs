@@ -80,9 +80,9 @@ pub(super) fn check_step(before: &State, after: &State) {
             assert!(other.is_none(), "may run twice: {tasks:#?}");
         }
     }
-    crate::node_resources::check(before, after);
+    crate::node_resources::assert_no_overbooking(before, after);
     for node in after.nodes() {
-        let (reserved, capacity) = (after.usage(node.id).reserved, node.description.capacity);
+        let (reserved, capacity) = (after.node_usage(node.id).reserved, node.description.capacity);
         assert!(
             reserved.memory_bytes <= capacity.memory_bytes,
             "memory of {node:?} overbooked: {reserved:?}"

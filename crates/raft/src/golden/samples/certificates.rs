@@ -13,11 +13,11 @@ use cluster_model::{ApplyReply, State};
 use super::AT_MS;
 
 const FIRST_INDEX: u64 = 800;
-/// The directory and the two hosts must match the samples in `routes`.
-const DIRECTORY: &str = "https://ca.example.com/directory";
+/// The ACME directory URL and the two hosts must match the samples in `routes`.
+const ACME_DIRECTORY: &str = "https://ca.example.com/directory";
 const PUBLIC_HOST: &str = "app.example.com";
 const PRIVATE_HOST: &str = "staff.example.com";
-const ACCOUNT: &str = "https://ca.example.com/account/1";
+const ACME_ACCOUNT_URL: &str = "https://ca.example.com/account/1";
 
 fn key() -> Secret {
     Secret::new("key".into())
@@ -47,7 +47,7 @@ fn issued(source: CertificateSource) -> IssuanceStep {
 fn acme_steps() -> Vec<(&'static str, IssuanceStep)> {
     let order = IssuanceStep::Ordered(AcmeOrder {
         url: "https://ca.example.com/order/1".into(),
-        account_url: ACCOUNT.into(),
+        account_url: ACME_ACCOUNT_URL.into(),
         profile: "shortlived".into(),
         key_pem: key(),
     });
@@ -57,7 +57,7 @@ fn acme_steps() -> Vec<(&'static str, IssuanceStep)> {
         FailedOrder { problem, count: 2, at_ms, retry_at_ms: at_ms + 1, settings: u64::MAX };
     vec![
         ("issuance-ordered", order.clone()),
-        ("issuance-issued", issued(CertificateSource::Acme { directory: DIRECTORY.into() })),
+        ("issuance-issued", issued(CertificateSource::Acme { directory: ACME_DIRECTORY.into() })),
         ("issuance-abandon", IssuanceStep::Abandon),
         ("issuance-window", IssuanceStep::Window { start_ms: at_ms + 6000, end_ms: at_ms + 7000 }),
         ("issuance-ordered-again", order),
@@ -73,8 +73,8 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         CertificateChange::Advance(vec![IssuanceUpdate { host: host.into(), version, step }])
     };
     let account = Some(AcmeAccount {
-        directory: DIRECTORY.into(),
-        url: ACCOUNT.into(),
+        directory: ACME_DIRECTORY.into(),
+        url: ACME_ACCOUNT_URL.into(),
         key: key(),
         email: "ops@example.com".into(),
         binding_key_id: Some("kid".into()),
@@ -82,7 +82,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     let (host, certificate) =
         ("*.example.org".into(), Some(certificate(CertificateSource::Uploaded)));
     let ca = InternalCa { certificate_pem: "root".into(), key_pem: key() };
-    let directory = DIRECTORY.into();
+    let directory = ACME_DIRECTORY.into();
     let mut all = vec![
         ("certificate-upload", CertificateChange::Upload { host, certificate }),
         ("certificate-ca", CertificateChange::CreateCa(ca)),
@@ -103,8 +103,8 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     all.into_iter().map(|(name, change)| (name, Command::ChangeCertificates(change))).collect()
 }
 
-/// Returns commands that replace the internal CA and certificates. They are not part of [`state`], whose format is
-/// older.
+/// Returns commands that replace the internal CA and certificates. [`state`] does not apply them, because it pins a
+/// state format that predates these commands.
 pub fn rotation_commands() -> Vec<(&'static str, Command)> {
     let next = InternalCa { certificate_pem: "next root".into(), key_pem: key() };
     let certificate_pem = next.certificate_pem.clone();

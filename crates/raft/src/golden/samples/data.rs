@@ -21,7 +21,7 @@ use super::{AT_MS, SERVICE, TASK};
 
 const FIRST_INDEX: u64 = 900;
 const HOME: NodeId = NodeId(901);
-const OTHER: NodeId = NodeId(902);
+const SECONDARY_NODE: NodeId = NodeId(902);
 const FIRST_PART: PartName = PartName::Slot(1);
 /// The log index of the command that orders the takeover.
 const TAKEOVER_INDEX: u64 = 917;
@@ -52,7 +52,7 @@ fn change_part(epoch: u64, change: PartChange) -> Command {
     change_data(DataChange::Part { at: part_at(epoch), change })
 }
 
-fn run(work: BackupOperation) -> BackupRun {
+fn backup_run(work: BackupOperation) -> BackupRun {
     BackupRun {
         ticket: 3,
         work,
@@ -65,8 +65,8 @@ fn run(work: BackupOperation) -> BackupRun {
     }
 }
 
-fn transfer_report(last: bool) -> Command {
-    let copied = vec![TransferReport { ticket: 1, last, error: None }];
+fn transfer_report(is_final: bool) -> Command {
+    let copied = vec![TransferReport { ticket: 1, last: is_final, error: None }];
     Command::RecordVolumes { node: HOME, copied, discarded: Vec::new(), at_ms: AT_MS }
 }
 
@@ -95,8 +95,8 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
     let mut commands = vec![
         ("", register(HOME, "home")),
         ("", ready(HOME)),
-        ("", register(OTHER, "other")),
-        ("", ready(OTHER)),
+        ("", register(SECONDARY_NODE, "other")),
+        ("", ready(SECONDARY_NODE)),
         (
             "data-settings",
             change_data(DataChange::Settings { backup_to, backup_credentials, second_copy, key }),
@@ -119,7 +119,10 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
         ("", transfer_report(true)),
         (
             "data-place-second",
-            change_part(1, PartChange::PlaceSecond { node: OTHER, leased: true, ticket: 2 }),
+            change_part(
+                1,
+                PartChange::PlaceSecond { node: SECONDARY_NODE, leased: true, ticket: 2 },
+            ),
         ),
         (
             "data-shipped",
@@ -131,7 +134,10 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
         ),
         (
             "data-begin-run",
-            change_part(1, PartChange::BeginRun { run: run(BackupOperation::Backup), after: None }),
+            change_part(
+                1,
+                PartChange::BeginRun { run: backup_run(BackupOperation::Backup), after: None },
+            ),
         ),
         (
             "data-finished",
@@ -145,7 +151,7 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
                 volume,
                 part: FIRST_PART,
                 from,
-                node: OTHER,
+                node: SECONDARY_NODE,
                 ticket: 4,
             }),
         ),
@@ -198,7 +204,7 @@ fn takeover_sequence() -> Vec<(&'static str, Command)> {
 pub fn commands() -> Vec<(&'static str, Command)> {
     let (state, parts) = (CopyState::Late { as_of_ms: Some(AT_MS) }, vec![(part_at(1), 8)]);
     let (from, node) = (RestorePoint::Aside(3), Some(HOME));
-    let runs = vec![(part_at(1), run(BackupOperation::Backup), Some(2))];
+    let runs = vec![(part_at(1), backup_run(BackupOperation::Backup), Some(2))];
     let set = vec![(
         part_at(1),
         RestorePoint::Backup { id: "00ff00ff".into(), command: String::new() },
@@ -232,7 +238,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
             "data-verify",
             change_part(
                 1,
-                PartChange::BeginRun { run: run(BackupOperation::Verify), after: Some(3) },
+                PartChange::BeginRun { run: backup_run(BackupOperation::Verify), after: Some(3) },
             ),
         ),
         (
@@ -269,13 +275,13 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     command_sequence().into_iter().filter(|(name, _)| !name.is_empty()).chain(others).collect()
 }
 
-/// Extends the state of format 7 with a part that was taken over and is being restored.
+/// Extends the previous sample state (snapshot format 7) with a part that was taken over and is being restored.
 pub fn state() -> State {
     let mut state = super::certificates::state();
     for (index, (name, command)) in (FIRST_INDEX..).zip(command_sequence()) {
         let outcome = cluster_model::apply(&mut state, index, &command);
         outcome.reply.unwrap_or_else(|refusal| panic!("{index} {name}: {refusal}"));
     }
-    assert_eq!(state.volume("kept").unwrap().parts[&FIRST_PART].home, OTHER);
+    assert_eq!(state.volume("kept").unwrap().parts[&FIRST_PART].home, SECONDARY_NODE);
     state
 }

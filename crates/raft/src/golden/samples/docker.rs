@@ -1,4 +1,4 @@
-//! Samples of the commands that the Docker API needs. They belong to command set 11, a version of the command format.
+//! Samples of the commands that the Docker API needs. They belong to version 11 of the command format.
 
 use std::sync::Arc;
 

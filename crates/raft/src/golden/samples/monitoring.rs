@@ -76,7 +76,7 @@ fn events() -> Vec<Event> {
     each.chain(repeated).collect()
 }
 
-fn change(change: MonitoringChange) -> Command {
+fn monitoring_command(change: MonitoringChange) -> Command {
     Command::ChangeMonitoring { change, at_ms: AT_MS }
 }
 
@@ -85,7 +85,7 @@ fn secret(text: &str) -> Secret {
 }
 
 /// Returns a change that records an alert. `version` is the log index of the preceding command.
-fn record(version: u64) -> AlertChange {
+fn record_alert(version: u64) -> AlertChange {
     let (kind, targets) = (alerts::AlertKind::ServiceFails, ["hook".to_owned()]);
     let alert = Alert {
         id: 1,
@@ -158,7 +158,7 @@ fn alert_changes() -> [(&'static str, AlertChange); 8] {
             "alerts-create-alive",
             create("alive", AlertDestination::Alive { url: url(), ca_pem: ca_pem() }, vec![], 0),
         ),
-        ("alerts-record", record(FIRST_INDEX + 3)),
+        ("alerts-record", record_alert(FIRST_INDEX + 3)),
         ("alerts-delivered", AlertChange::Delivered { target: "mail".into(), message: Some(2) }),
         ("alerts-failed", AlertChange::Failed { target: "hook".into(), reason: "why".into() }),
         ("alerts-remove", AlertChange::Remove { name: "alive".into() }),
@@ -205,17 +205,19 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
         Box::new(Command::RegisterNode { id: NodeId(77), name: "late".into(), at_ms: AT_MS });
     let mut all = Vec::new();
     all.extend(
-        alert_changes().map(|(name, inner)| (name, change(MonitoringChange::Alerts(inner)))),
+        alert_changes()
+            .map(|(name, inner)| (name, monitoring_command(MonitoringChange::Alerts(inner)))),
     );
     all.extend(
         log_target_changes()
-            .map(|(name, inner)| (name, change(MonitoringChange::LogTarget(inner)))),
+            .map(|(name, inner)| (name, monitoring_command(MonitoringChange::LogTarget(inner)))),
     );
     all.extend(
-        scraping_changes().map(|(name, inner)| (name, change(MonitoringChange::Scraping(inner)))),
+        scraping_changes()
+            .map(|(name, inner)| (name, monitoring_command(MonitoringChange::Scraping(inner)))),
     );
     all.extend([
-        ("begin-events", change(MonitoringChange::BeginEvents)),
+        ("begin-events", monitoring_command(MonitoringChange::BeginEvents)),
         ("record-events", Command::RecordEvents { events: events(), at_ms: AT_MS }),
         ("by", *command),
     ]);
@@ -223,7 +225,7 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
 }
 
 /// Returns a command that creates a service with the log option `keep=off`: its log lines stay on their node.
-fn create_without_last_lines() -> Command {
+fn create_with_local_logs() -> Command {
     let mut command = super::create_with_options();
     if let Command::WriteService(write) = &mut command {
         let spec = write.change.spec_mut();
@@ -242,7 +244,7 @@ fn create_webhook(format: WebhookFormat, header_secret: Option<String>) -> Comma
         lines: 0,
         header_secret,
     };
-    change(MonitoringChange::Alerts(AlertChange::Create {
+    monitoring_command(MonitoringChange::Alerts(AlertChange::Create {
         name: "hook".into(),
         spec: Box::new(spec),
     }))
@@ -255,8 +257,11 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     ];
     command_sequence()
         .into_iter()
-        .chain(others.map(|(name, inner)| (name, change(MonitoringChange::Scraping(inner)))))
-        .chain([("create-service-keep-off", create_without_last_lines())])
+        .chain(
+            others
+                .map(|(name, inner)| (name, monitoring_command(MonitoringChange::Scraping(inner)))),
+        )
+        .chain([("create-service-keep-off", create_with_local_logs())])
         .chain([
             ("alerts-create-teams", create_webhook(WebhookFormat::Teams, None)),
             (
@@ -267,7 +272,8 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         .collect()
 }
 
-/// Extends the state of format 8 with events, targets, an alert and tokens.
+/// Extends the previous sample state (snapshot format 8) with events, alert and log targets, an alert and scrape
+/// tokens.
 pub fn state() -> State {
     let mut state = super::data::state();
     for (index, (name, command)) in (FIRST_INDEX..).zip(command_sequence()) {

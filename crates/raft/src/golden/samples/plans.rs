@@ -9,8 +9,8 @@ use cluster_model::{NodeId, ServiceId};
 
 use super::{AT_MS, NODE, SERVICE, TASK};
 
-/// Returns the sample name of a change. A new variant also needs a sample in `changes`.
-pub(super) fn change_name(change: &PlanStep) -> &'static str {
+/// Returns the sample name of a plan step. A new variant also needs a sample in `plan_steps`.
+pub(super) fn plan_step_name(change: &PlanStep) -> &'static str {
     match change {
         PlanStep::CreateTasks { .. } => "create-tasks",
         PlanStep::Assign { .. } => "assign",
@@ -41,8 +41,8 @@ pub(super) fn create_tasks(tasks: Vec<NewTask>) -> PlanStep {
     PlanStep::CreateTasks { service: SERVICE, revision: 1, base: TASK, tasks }
 }
 
-/// Returns one change of each kind.
-pub(super) fn changes() -> Vec<PlanStep> {
+/// Returns one plan step of each kind.
+pub(super) fn plan_steps() -> Vec<PlanStep> {
     let reasons = [
         TaskReason::ScaleUp,
         TaskReason::ScaleDown,

@@ -1,4 +1,4 @@
-//! Samples of queued changes and of constraints on a host's role.
+//! Samples of queued changes (service writes that wait for other services) and of constraints on a host's role.
 
 use std::sync::Arc;
 
@@ -22,21 +22,21 @@ fn spec_on_manager_hosts(name: &str) -> Arc<ServiceSpec> {
     Arc::new(spec)
 }
 
-fn queue(id: u64, name: &str) -> Command {
+fn queued_create(id: u64, name: &str) -> Command {
     let all = [
         DependencyCondition::Written,
         DependencyCondition::Started,
         DependencyCondition::Healthy,
         DependencyCondition::Completed,
     ];
-    let on_first = |condition| ServiceDependency {
+    let dependency_on_first = |condition| ServiceDependency {
         service: "first".into(),
         condition,
         is_required: condition != DependencyCondition::Written,
         since: 0,
     };
     Command::from(ServiceWrite {
-        after: Some(all.map(on_first).into()),
+        after: Some(all.map(dependency_on_first).into()),
         ..ServiceWrite::new(
             ServiceChange::Create { id: ServiceId(id), spec: spec_on_manager_hosts(name) },
             AT_MS,
@@ -54,17 +54,17 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     let changes = vec![("withdrawn".into(), FIRST_INDEX + 3)];
     vec![
         ("create-service-role", Command::create_service(id, spec, AT_MS)),
-        ("queue-change", queue(601, "made")),
-        ("queue-change-2", queue(602, "given-up")),
-        ("queue-change-3", queue(603, "withdrawn")),
-        ("queue-change-4", queue(604, "waiting")),
+        ("queue-change", queued_create(601, "made")),
+        ("queue-change-2", queued_create(602, "given-up")),
+        ("queue-change-3", queued_create(603, "withdrawn")),
+        ("queue-change-4", queued_create(604, "waiting")),
         ("plan-make-queued", plan(make)),
         ("plan-give-up-queued", plan(give_up)),
         ("withdraw-changes", Command::WithdrawChanges { changes }),
     ]
 }
 
-/// Extends the state of format 5 with one waiting and one abandoned queued change.
+/// Extends the previous sample state (snapshot format 5) with one waiting and one abandoned queued change.
 pub fn state() -> State {
     let mut state = super::users::state();
     for (index, (name, command)) in (FIRST_INDEX..).zip(commands()) {

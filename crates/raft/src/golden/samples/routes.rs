@@ -15,7 +15,7 @@ use cluster_model::{ServiceId, State, testing};
 use super::{AT_MS, NODE, string_map};
 
 const FIRST_INDEX: u64 = 700;
-const SITE: ServiceId = ServiceId(700);
+const SITE_SERVICE: ServiceId = ServiceId(700);
 
 fn full_route() -> Route {
     Route {
@@ -37,7 +37,7 @@ fn full_route() -> Route {
     }
 }
 
-fn write(
+fn create_routed_service(
     id: ServiceId,
     name: &str,
     after: Vec<ServiceDependency>,
@@ -83,11 +83,19 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     let after = vec![ServiceDependency { service, condition, is_required: true, since: 0 }];
     let later = RoutingSpec { routes: vec![Route::new("later.example.com")], scaling: None };
     let (host, message) = ("app.example.com".into(), Some("Back at noon".into()));
-    let (service, digest, at_ms) = (SITE, Some("00ff".into()), AT_MS);
+    let (service, digest, at_ms) = (SITE_SERVICE, Some("00ff".into()), AT_MS);
     let change = Command::ChangeIngress;
     vec![
-        ("write-routed-service", write(SITE, "site", Vec::new(), RoutingSpec { routes, scaling })),
-        ("queue-routed-service", write(ServiceId(701), "later", after, later)),
+        (
+            "write-routed-service",
+            create_routed_service(
+                SITE_SERVICE,
+                "site",
+                Vec::new(),
+                RoutingSpec { routes, scaling },
+            ),
+        ),
+        ("queue-routed-service", create_routed_service(ServiceId(701), "later", after, later)),
         ("ingress-settings", change(IngressChange::Settings(Box::new(settings())))),
         ("ingress-pause", change(IngressChange::Pause { host, message })),
         ("ingress-hook", change(IngressChange::Hook { service, before: None, digest, at_ms })),
@@ -102,7 +110,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     ]
 }
 
-/// Extends the state of format 6 with a row in each route table of format 7.
+/// Extends the previous sample state (snapshot format 6) with a row in each of the route tables that format 7 added.
 pub fn state() -> State {
     let mut state = super::queue::state();
     let owners = PORTS.into_iter().filter_map(|port| state.port_owner(port));
@@ -112,6 +120,6 @@ pub fn state() -> State {
         let outcome = cluster_model::apply(&mut state, index, &command);
         outcome.reply.unwrap_or_else(|refusal| panic!("{name}: {refusal}"));
     }
-    assert_eq!((state.route_count(), state.service(SITE).unwrap().replicas()), (3, 3));
+    assert_eq!((state.route_count(), state.service(SITE_SERVICE).unwrap().replicas()), (3, 3));
     state
 }

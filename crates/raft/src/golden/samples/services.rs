@@ -129,7 +129,7 @@ pub(super) fn create_job() -> Command {
     Command::create_service(ServiceId(101), Arc::new(spec), AT_MS)
 }
 
-pub(super) fn create_bare() -> Command {
+pub(super) fn create_minimal_service() -> Command {
     let mut spec = full_spec();
     spec.name = "bare".into();
     spec.labels.clear();
@@ -158,7 +158,7 @@ pub(super) fn create_bare() -> Command {
 
 /// Returns a command that creates a service with every container option set.
 pub(super) fn create_with_options() -> Command {
-    let Command::WriteService(write) = create_bare() else { unreachable!() };
+    let Command::WriteService(write) = create_minimal_service() else { unreachable!() };
     let mut spec = (**write.change.spec()).clone();
     spec.name = "options".into();
     spec.ports.clear();
@@ -197,7 +197,7 @@ pub(super) fn create_with_options() -> Command {
             start_period_ms: Some(0),
             start_interval_ms: Some(500),
         },
-        // These options belong to later command sets.
+        // Later versions of the command format added these options, so this sample leaves them unset.
         keep_unhealthy: false,
         docker_socket: None,
     };

@@ -26,7 +26,8 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     changes.map(|(name, change)| (name, Command::ChangeUsers(change))).into()
 }
 
-/// Extends the state of format 4 with a user and a replaced shared certificate.
+/// Extends the previous sample state (snapshot format 4) with a user, and replaces the certificate that administrators
+/// share.
 pub fn state() -> State {
     let mut state = super::volumes::state();
     for (index, (name, command)) in (400..).zip(commands()).take(3) {

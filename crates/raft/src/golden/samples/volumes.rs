@@ -17,7 +17,7 @@ use cluster_model::{NodeId, ServiceId, State, StatusReport, TaskId};
 
 use super::{AT_MS, NODE, SERVICE, TASK, networked_state, new_task, string_map};
 
-const OTHER: NodeId = NodeId(13);
+const TARGET_NODE: NodeId = NodeId(13);
 
 fn service() -> Arc<ServiceSpec> {
     let kind = MountKind::Volume { name: "data".into() };
@@ -52,11 +52,11 @@ fn create(id: ServiceId) -> Command {
 
 fn move_part() -> Command {
     let (volume, part) = ("data".into(), PartName::Slot(1));
-    Command::MovePart { volume, part, to: Some(OTHER), ticket: 77, at_ms: AT_MS }
+    Command::MovePart { volume, part, to: Some(TARGET_NODE), ticket: 77, at_ms: AT_MS }
 }
 
 pub fn commands() -> Vec<(&'static str, Command)> {
-    let mounted = VolumeSpec {
+    let nfs_spec = VolumeSpec {
         labels: string_map(&[("team", "one")]),
         per: Some(PartScope::All),
         options: string_map(&[("type", "nfs"), ("device", ":/export")]),
@@ -88,7 +88,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
             "create-volume",
             Command::CreateVolume {
                 name: "shared".into(),
-                spec: mounted.clone(),
+                spec: nfs_spec.clone(),
                 from: Some((source, 76)),
                 at_ms: AT_MS,
             },
@@ -117,7 +117,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
                 AT_MS,
             )),
         ),
-        ("update-volume", Command::UpdateVolume { name: "shared".into(), spec: mounted }),
+        ("update-volume", Command::UpdateVolume { name: "shared".into(), spec: nfs_spec }),
         ("remove-volume", Command::RemoveVolume { name: "shared".into(), at_ms: AT_MS }),
         ("reset-part", Command::ResetPart { volume, part: PartName::Slot(3), at_ms: AT_MS }),
         ("move-part", move_part()),
@@ -135,7 +135,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     ]
 }
 
-/// Extends the state of format 3 with a volume whose data is being moved.
+/// Extends the previous sample state (snapshot format 3) with a volume whose data is being moved.
 pub fn state() -> State {
     let mut state = networked_state();
     let mut description = state.node(NODE).unwrap().description.clone();
@@ -150,7 +150,7 @@ pub fn state() -> State {
     let report = StatusReport::new(task, ObservedState::Running, AT_MS);
     let script = [
         Command::NodeReady { id: NODE, description, at_ms: AT_MS },
-        Command::RegisterNode { id: OTHER, name: "worker-3".into(), at_ms: AT_MS },
+        Command::RegisterNode { id: TARGET_NODE, name: "worker-3".into(), at_ms: AT_MS },
         create(service),
         Command::Plan { at_ms: AT_MS, changes },
         Command::RecordStatus { reports: vec![(NODE, report)] },

@@ -51,8 +51,8 @@ fn torn_tail_is_truncated_and_appends_continue() {
     disk.fail_syncs_after(0);
     run_and_wait(|done| log.append(vec![entry(3, 700), entry(4, 300)], done)).unwrap_err();
     assert!(disk.unsynced_bytes() > 1000);
-    let losses = (0..=disk.unsynced_bytes()).map(WriteLoss::After);
-    for loss in losses.chain((0..200).map(WriteLoss::Sectors)) {
+    let losses = (0..=disk.unsynced_bytes()).map(WriteLoss::AfterBytes);
+    for loss in losses.chain((0..200).map(WriteLoss::RandomSectors)) {
         let after = disk.after_power_loss(loss);
         let (log, thread) = open_with(&after, &keys).unwrap_or_else(|e| panic!("{loss:?}: {e}"));
         let found = read_all(&log);
@@ -74,7 +74,7 @@ fn bit_flip_is_reported_with_file_name() {
     let path = segment::file_path(dir(), 2);
     for offset in (0..3900).step_by(37) {
         let copy = disk.after_power_loss(WriteLoss::All);
-        copy.tamper(&path, |bytes| bytes[offset] ^= 0x10);
+        copy.corrupt_file(&path, |bytes| bytes[offset] ^= 0x10);
         let error = open_with(&copy, &keys).map(|_| ()).unwrap_err();
         assert!(matches!(error, StorageError::Corrupted { .. }), "at {offset}: {error}");
         assert!(error.to_string().contains("00000000000000000002.log"), "{error}");
@@ -91,7 +91,7 @@ fn swapped_records_are_rejected() {
     close(log, thread);
     let path = segment::file_path(dir(), 1);
     let size = record::entry_size(100);
-    disk.tamper(&path, |bytes| {
+    disk.corrupt_file(&path, |bytes| {
         let (one, two) = (512, 512 + size);
         let first = bytes[one..two].to_vec();
         bytes.copy_within(two..two + size, one);

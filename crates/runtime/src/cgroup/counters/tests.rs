@@ -6,13 +6,14 @@ use super::*;
 use crate::ContainerId;
 use crate::cgroup::CgroupHierarchies;
 
-fn read_counters(v1: &[&str], files: &[(&str, &str)]) -> Option<ContainerCounters> {
+fn read_counters(v1_controllers: &[&str], files: &[(&str, &str)]) -> Option<ContainerCounters> {
     let mount = tempfile::tempdir().unwrap();
     fs::create_dir(mount.path().join("a")).unwrap();
     for (name, text) in files {
         fs::write(mount.path().join("a").join(name), text).unwrap();
     }
-    let v1 = v1.iter().map(|name| ((*name).to_owned(), mount.path().to_owned())).collect();
+    let v1 =
+        v1_controllers.iter().map(|name| ((*name).to_owned(), mount.path().to_owned())).collect();
     let cgroup = CgroupHierarchies { v1, v2: Some(mount.path().to_owned()) }.cgroup("/a");
     CounterReader::default().read(&cgroup, None, zero_counters())
 }
@@ -24,12 +25,12 @@ fn zero_counters() -> ContainerCounters {
 fn expected_counters() -> ContainerCounters {
     ContainerCounters {
         cpu: CpuCounters {
-            total: 3_000_001_000,
-            user: 2_000_000_000,
-            system: 1_000_000_000,
+            total_nanos: 3_000_001_000,
+            user_nanos: 2_000_000_000,
+            system_nanos: 1_000_000_000,
             periods: 40,
             throttled_periods: 7,
-            throttled: 5000,
+            throttled_nanos: 5000,
         },
         memory: MemoryCounters {
             usage: 900,
@@ -92,7 +93,7 @@ fn reads_cgroup_v1_counters() {
 
 #[test]
 fn missing_controllers_are_tolerated_unlike_missing_cgroup() {
-    let cpu = CpuCounters { total: 7000, ..CpuCounters::default() };
+    let cpu = CpuCounters { total_nanos: 7000, ..CpuCounters::default() };
     assert_eq!(
         read_counters(&[], &[("cpu.stat", "usage_usec 7\n")]),
         Some(ContainerCounters { cpu, ..zero_counters() })
@@ -114,23 +115,24 @@ fn a_real_cgroup_counts_io_memory_and_cpu() {
     let image = dir.path().join("disk");
     fs::File::create(&image).unwrap().set_len(8 * MIB).unwrap();
     let disk = run_shell(&format!("losetup --find --show {}", image.display()));
-    // The loop device is detached when this file is closed, even if the test fails.
+    // `losetup --detach` below takes effect only when this file is closed. The loop device therefore stays usable
+    // during the test, and is released even if the test fails.
     let _attached = fs::File::open(&disk).unwrap();
     let major_minor =
         run_shell(&format!("losetup --detach {disk}; cat /sys/block/{}/dev", &disk[5..]));
 
     let hierarchies = CgroupHierarchies::detect().unwrap();
     let cgroup = hierarchies.cgroup(format!("/counters-{}", std::process::id()));
-    let mut dirs = ["cpuacct", "memory", "blkio"].map(|name| cgroup.v1(name));
+    let mut dirs = ["cpuacct", "memory", "blkio"].map(|name| cgroup.v1_dir(name));
     if hierarchies.is_unified() {
         run_shell("echo +memory +io > /sys/fs/cgroup/cgroup.subtree_control");
-        dirs[0] = cgroup.v2();
+        dirs[0] = cgroup.v2_dir();
     }
     let mut script = String::new();
     for dir in dirs.iter().flatten().map(|dir| dir.display()) {
         script += &format!("mkdir -p {dir}; echo $$ > {dir}/cgroup.procs; ");
     }
-    if let Some(blkio) = cgroup.v1("blkio") {
+    if let Some(blkio) = cgroup.v1_dir("blkio") {
         // With cgroup v1, newer kernels count I/O only on devices that have had a throttling rule.
         script +=
             &format!("echo {major_minor} 0 > {}/blkio.throttle.read_bps_device; ", blkio.display());
@@ -151,6 +153,6 @@ fn a_real_cgroup_counts_io_memory_and_cpu() {
     assert!(disks.contains(&expected), "{disks:?}");
     // The loop device's backing file may also be in memory.
     assert!((31 * MIB..38 * MIB).contains(&memory.working_set), "{memory:?}");
-    assert!(cpu.total > 1_000_000, "{cpu:?}");
+    assert!(cpu.total_nanos > 1_000_000, "{cpu:?}");
     assert_eq!(CounterReader::default().read(&cgroup, None, zero_counters()), None);
 }

@@ -11,27 +11,27 @@ impl TestLogDir {
         Self(tempfile::tempdir().unwrap())
     }
 
-    fn path(&self, age: u32) -> std::path::PathBuf {
-        ContainerDir::new(self.0.path()).log(age)
+    fn path(&self, rotation_index: u32) -> std::path::PathBuf {
+        ContainerDir::new(self.0.path()).log_path(rotation_index)
     }
 
-    fn append(&self, age: u32, bytes: &[u8]) {
-        let file = File::options().append(true).create(true).open(self.path(age));
+    fn append(&self, rotation_index: u32, bytes: &[u8]) {
+        let file = File::options().append(true).create(true).open(self.path(rotation_index));
         file.unwrap().write_all(bytes).unwrap();
     }
 
     /// Appends one record for each timestamp. Every hundredth record has the maximum length.
-    fn write(&self, age: u32, times: Range<u64>) {
+    fn write(&self, rotation_index: u32, times: Range<u64>) {
         let mut bytes = Vec::new();
         for time in times {
             let text = vec![b'x'; if time % 100 == 99 { MAX_TEXT_BYTES } else { 59 }];
             encode_record(time, OutputStream::Stdout, false, &text, &mut bytes);
         }
-        self.append(age, &bytes);
+        self.append(rotation_index, &bytes);
     }
 
-    fn rename(&self, age: u32) {
-        fs::rename(self.path(age), self.path(age + 1)).unwrap();
+    fn rotate_file(&self, rotation_index: u32) {
+        fs::rename(self.path(rotation_index), self.path(rotation_index + 1)).unwrap();
     }
 
     fn open(&self) -> LogFileReader {
@@ -57,8 +57,8 @@ fn no_file_is_missed_during_rotation() {
         fs::rename(log.path(0), log.path(2)).unwrap();
         log.write(1, 3..4);
         log.write(0, 4..5);
-        (0..3).rev().take(renames).for_each(|age| log.rename(age));
-        assert!(follower.catch_up().unwrap());
+        (0..3).rev().take(renames).for_each(|rotation_index| log.rotate_file(rotation_index));
+        assert!(follower.refresh_length().unwrap());
         assert_eq!(read_timestamps(&mut follower), [2, 3, 4], "{renames}");
         assert_eq!(read_timestamps(&mut log.open()), [1, 2, 3, 4], "{renames}");
     }
@@ -88,7 +88,7 @@ fn position_survives_rename_but_not_inode_reuse() {
     read_timestamps(&mut reader);
     let position = reader.position().unwrap();
     log.write(0, 3..4);
-    log.rename(0);
+    log.rotate_file(0);
     log.write(0, 4..5);
     let mut reader = log.open();
     assert!(reader.seek(position).unwrap());
@@ -122,8 +122,8 @@ fn reader_skips_damage_and_awaits_incomplete_record() {
     log.append(0, b"1970-01-01T00:00:00.000000003Z stdout F be");
     let mut reader = log.open();
     assert_eq!(read_timestamps(&mut reader), [1, 2]);
-    assert!(!reader.catch_up().unwrap());
+    assert!(!reader.refresh_length().unwrap());
     log.append(0, b"gun\n");
-    assert!(reader.catch_up().unwrap());
+    assert!(reader.refresh_length().unwrap());
     assert_eq!(read_timestamps(&mut reader), [3]);
 }

@@ -24,7 +24,7 @@ pub fn build(template: &OciTemplate<'_>) -> Vec<Value> {
     });
     // A volume may contain device nodes, which must stay unusable when no device rules are enforced.
     let nodev = !template.enforces_device_rules && !template.spec.options.privileged;
-    mounts.extend(requested.iter().map(|mount| user_mount(mount, nodev)));
+    mounts.extend(requested.iter().map(|mount| to_oci_mount(mount, nodev)));
     // The sort is stable, so the later of two mounts with the same target remains the visible one.
     mounts.sort_by_key(|mount| target(mount).map(|path| path.components().count()));
     mounts
@@ -52,8 +52,8 @@ fn default_mounts(template: &OciTemplate<'_>) -> Vec<Value> {
     }
     if options.beside.is_some() {
         // `beside` means that this container joins another container's PID namespace. Omit the cgroup mount: on cgroup
-        // v1, libcontainer would look up its process among the host's processes by the PID that the process has inside
-        // the container.
+        // v1, libcontainer would look for its own cgroups in the host's `/proc` under the PID that it has inside that
+        // namespace, and so would read the wrong process.
         mounts.retain(|mount| mount["type"] != "cgroup");
     }
     mounts
@@ -62,8 +62,9 @@ fn default_mounts(template: &OciTemplate<'_>) -> Vec<Value> {
 /// Returns mounts that hide each CPU's thermal throttling counters, a side channel that reveals other containers'
 /// computations.
 ///
-/// These are not masked paths, because a host may have hundreds of CPUs and bind-mounting an empty directory is several
-/// times faster than mounting the empty file system that the backends use for masking.
+/// The directories are hidden by bind mounts instead of the OCI spec's `maskedPaths`, for speed. A host may have
+/// hundreds of CPUs, and bind-mounting an empty directory is several times faster than mounting an empty file system,
+/// as the backends do for `maskedPaths`.
 fn thermal_throttle_masks(root: &Path) -> impl Iterator<Item = Value> {
     let empty = root.with_file_name(EMPTY_DIR);
     let cpus = fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
@@ -78,7 +79,7 @@ fn mount_entry(source: &str, target: &str, kind: &str, options: &[&str]) -> Valu
     json!({"source": source, "destination": target, "type": kind, "options": options})
 }
 
-fn user_mount(mount: &Mount, nodev: bool) -> Value {
+fn to_oci_mount(mount: &Mount, nodev: bool) -> Value {
     match mount {
         Mount::Bind { source: host, target, ro }
         | Mount::Volume { host_path: host, target, ro, .. } => {

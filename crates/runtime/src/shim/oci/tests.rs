@@ -13,7 +13,7 @@ fn oci_config(spec: &ContainerSpec, uid: u32) -> Value {
         mounts: &spec.all_mounts(Path::new("/own")),
         devices: &ContainerDevices::empty(),
     }
-    .config()
+    .to_config_json()
 }
 
 fn spec() -> ContainerSpec {
@@ -42,7 +42,7 @@ fn binds_are_nodev_when_device_rules_are_not_enforced() {
             mounts: &spec.mounts,
             devices: &ContainerDevices::empty(),
         };
-        let config = template.config();
+        let config = template.to_config_json();
         let mounts = config["mounts"].as_array().expect("mounts").clone();
         let nodev_mounts =
             mounts.into_iter().filter(|mount| mount["type"] == "bind").filter(|mount| {

@@ -68,10 +68,11 @@ impl SeccompFilter {
 
 impl SyscallTable {
     fn compile(&self) -> Vec<sock_filter> {
-        let newest = self.actions.keys().filter(|number| **number < FIRST_PRIVATE_SYSCALL).max();
-        let newest = newest.copied().unwrap_or_default();
-        let unlisted = |number: u32| {
-            if number <= newest {
+        let highest_listed =
+            self.actions.keys().filter(|number| **number < FIRST_PRIVATE_SYSCALL).max();
+        let highest_listed = highest_listed.copied().unwrap_or_default();
+        let default_action = |number: u32| {
+            if number <= highest_listed {
                 SyscallAction::Errno(libc::EPERM)
             } else {
                 SyscallAction::Errno(libc::ENOSYS)
@@ -86,7 +87,7 @@ impl SyscallTable {
         let mut next = 0;
         for (number, action) in &self.actions {
             if *number > next {
-                add(*number, unlisted(next));
+                add(*number, default_action(next));
             }
             next = number + 1;
             add(next, *action);

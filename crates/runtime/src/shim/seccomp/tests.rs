@@ -100,7 +100,7 @@ fn arm_programs_may_call_stat_and_set_up_thread_local_storage() {
     }
 }
 
-/// The filter skips a name that a table lacks, so a name that all tables lack is a mistake.
+/// The filter silently skips a system call name that an ABI lacks. A name that no ABI has is probably misspelled.
 #[test]
 fn every_profile_syscall_exists_on_some_architecture() {
     let abis = ["x86_64", "aarch64"].map(|target_arch| architectures(target_arch).unwrap());

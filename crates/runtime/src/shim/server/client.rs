@@ -65,12 +65,12 @@ impl ClientConnection {
     }
 
     /// Marks the client as waiting for the container to exit.
-    pub fn start_waiting(&mut self) {
+    pub fn set_waiting_for_exit(&mut self) {
         self.state = ClientState::WaitingForExit;
     }
 
     /// Makes this connection the owner of a started exec process.
-    pub fn start_exec(
+    pub fn set_running_exec(
         &mut self,
         pid: u32,
         pidfd: OwnedFd,
@@ -81,7 +81,7 @@ impl ClientConnection {
     }
 
     /// Signals the connection's exec process, if it is still running.
-    pub fn signal(&self, signal: Signal) {
+    pub fn signal_exec(&self, signal: Signal) {
         if let ClientState::RunningExec { pidfd, .. } = &self.state {
             let _ = sys::pidfd_send_signal(pidfd.as_fd(), signal.number());
         }

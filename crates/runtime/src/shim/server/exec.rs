@@ -32,7 +32,7 @@ impl ExecKind {
     }
 
     /// Returns whether this exec starts the command that an attached container (option `attended`) is waiting to run.
-    fn is_attached_command(&self) -> bool {
+    fn starts_attached_command(&self) -> bool {
         matches!(self, Self::Program(request, _) if request.args.is_empty())
     }
 
@@ -47,11 +47,11 @@ impl ShimServer {
         if self.init.state != ContainerState::Running {
             return ShimReply::WrongState(self.init.state);
         }
-        if kind.is_attached_command() {
-            if !self.handle.spec.options.attended {
+        if kind.starts_attached_command() {
+            if !self.container.spec.options.attended {
                 return ShimReply::Failed("there is no command".to_owned());
             }
-            if !matches!(self.command, AttachedCommand::NotStarted) {
+            if !matches!(self.attached_command, AttachedCommand::NotStarted) {
                 return ShimReply::Failed("its command runs already for another client".to_owned());
             }
         }
@@ -65,10 +65,10 @@ impl ShimServer {
             }
         };
         let stdio = StdioFds { stdin, stdout, stderr };
-        let init = &self.record.init;
+        let init = &self.state_record.init;
         let started = match (kind, &exec_cgroup) {
             (ExecKind::Program(request, terminal), exec_cgroup) => {
-                self.handle.exec(init, request, terminal.as_ref(), stdio, exec_cgroup.as_ref())
+                self.container.exec(init, request, terminal.as_ref(), stdio, exec_cgroup.as_ref())
             }
             (ExecKind::Copy(copy), Some(exec_cgroup)) => {
                 copier::start(init, copy, &stdio, exec_cgroup)
@@ -86,12 +86,13 @@ impl ShimServer {
             Ok(pidfd) => pidfd,
             Err(error) => return ShimReply::Failed(format!("watch the process: {error}")),
         };
-        if kind.is_attached_command() {
-            self.command = AttachedCommand::Running(pid);
+        if kind.starts_attached_command() {
+            self.attached_command = AttachedCommand::Running(pid);
         }
         if let Some(client) = self.clients.get_mut(&client_id) {
-            let has_reaper = kind.needs_reaper() && self.handle.backend == OciBackend::Libcontainer;
-            client.start_exec(pid, pidfd, exec_cgroup, has_reaper);
+            let has_reaper =
+                kind.needs_reaper() && self.container.backend == OciBackend::Libcontainer;
+            client.set_running_exec(pid, pidfd, exec_cgroup, has_reaper);
         }
         ShimReply::Pid { pid, at_unix_ms: unix_time_ms() }
     }
@@ -101,7 +102,7 @@ impl ShimServer {
             return Ok(None);
         }
         self.next_exec_cgroup_id += 1;
-        let cgroup = self.handle.hierarchies.cgroup(&self.handle.cgroup);
+        let cgroup = self.container.hierarchies.cgroup(&self.container.cgroup_path);
         ExecCgroup::create(&cgroup, self.next_exec_cgroup_id).map(Some)
     }
 }

@@ -14,14 +14,14 @@ use crate::sys;
 /// The guard processes that are currently running.
 #[derive(Default)]
 pub struct ActiveGuards {
-    lease: Option<GuardProcess>,
+    lease_guard: Option<GuardProcess>,
     /// The freeze guard and the deadline at which it thaws the container.
-    freeze: Option<(GuardProcess, Instant)>,
+    freeze_guard: Option<(GuardProcess, Instant)>,
 }
 
 impl ShimServer {
     fn cgroup(&self) -> Cgroup {
-        self.handle.hierarchies.cgroup(&self.handle.cgroup)
+        self.container.hierarchies.cgroup(&self.container.cgroup_path)
     }
 
     /// Starts the lease guard. Called before the first request is served.
@@ -36,10 +36,10 @@ impl ShimServer {
     /// Starts the lease guard if the container has a lease. If that fails, the container is killed: it must not run
     /// without a guard.
     fn start_lease_guard(&mut self) {
-        let Some(lease) = &self.handle.spec.options.lease else { return };
+        let Some(lease) = &self.container.spec.options.lease else { return };
         let init = self.init.pidfd.as_fd();
         match GuardProcess::spawn_for_lease(lease, init, &self.cgroup()) {
-            Ok(guard) => self.guards.lease = Some(guard),
+            Ok(guard) => self.guards.lease_guard = Some(guard),
             Err(error) => {
                 let _ = sys::pidfd_send_signal(init, 9);
                 self.cgroup().thaw_after_kill();
@@ -54,17 +54,17 @@ impl ShimServer {
     /// Handles a reaped child that may be a guard: restarts a killed lease guard, and thaws the container if the freeze
     /// guard exited.
     pub(super) fn on_child_reaped(&mut self, pid: u32, was_killed: bool) {
-        if self.guards.lease.take_if(|guard| guard.has_pid(pid)).is_some() && was_killed {
+        if self.guards.lease_guard.take_if(|guard| guard.has_pid(pid)).is_some() && was_killed {
             self.start_lease_guard();
         }
-        if self.guards.freeze.take_if(|(guard, _)| guard.has_pid(pid)).is_some() {
+        if self.guards.freeze_guard.take_if(|(guard, _)| guard.has_pid(pid)).is_some() {
             let _ = self.cgroup().thaw();
         }
     }
 
     pub(super) fn stop_guards(&mut self) {
         self.thaw();
-        if let Some(guard) = self.guards.lease.take() {
+        if let Some(guard) = self.guards.lease_guard.take() {
             guard.stop();
         }
     }
@@ -78,7 +78,7 @@ impl ShimServer {
         // Start the guard first, so that the container is never frozen without a guard.
         let frozen = GuardProcess::spawn_for_freeze(deadline, self.init.pidfd.as_fd(), &cgroup)
             .and_then(|guard| {
-                self.guards.freeze = Some((guard, deadline));
+                self.guards.freeze_guard = Some((guard, deadline));
                 cgroup.freeze(deadline)
             });
         match frozen {
@@ -92,7 +92,7 @@ impl ShimServer {
 
     /// Thaws the container. Returns whether it was still frozen.
     pub(super) fn thaw(&mut self) -> bool {
-        let Some((guard, deadline)) = self.guards.freeze.take() else { return false };
+        let Some((guard, deadline)) = self.guards.freeze_guard.take() else { return false };
         let before_deadline = Instant::now() < deadline;
         if let Err(error) = self.cgroup().thaw() {
             let _ = writeln!(io::stderr(), "failed to thaw the container: {error}");

@@ -9,7 +9,7 @@ use crate::preflight::facts::{ClockReading, HostFacts, PortState};
 use crate::preflight::{DaemonRole, Severity};
 
 use super::network::{format_chains, format_fixes};
-use super::{CheckVerdict, issue, ok};
+use super::{CheckVerdict, ok, problem_verdict};
 
 const CAPABILITIES: &[(&str, u32)] = &[
     ("CAP_CHOWN", 0),
@@ -50,7 +50,7 @@ pub(super) fn kernel(facts: &HostFacts) -> Option<CheckVerdict> {
     };
     let Some(version) = kernel_version(facts) else {
         let fix = format!("look with `uname -r`; 5.{min_minor} or later is needed");
-        return issue(Severity::Warn, format!("`{}` is no version", facts.kernel), fix);
+        return problem_verdict(Severity::Warn, format!("`{}` is no version", facts.kernel), fix);
     };
     if version >= (5, min_minor) {
         return ok(&facts.kernel);
@@ -59,7 +59,7 @@ pub(super) fn kernel(facts: &HostFacts) -> Option<CheckVerdict> {
         "install a kernel of 5.{min_minor} or later (Debian 12, Ubuntu 22.04 and newer have one, and Debian 11's \
          backports), reboot"
     );
-    issue(level, &facts.kernel, fix)
+    problem_verdict(level, &facts.kernel, fix)
 }
 
 pub(super) fn capabilities(facts: &HostFacts) -> Option<CheckVerdict> {
@@ -77,18 +77,22 @@ pub(super) fn capabilities(facts: &HostFacts) -> Option<CheckVerdict> {
     }
     let fix = "run this with sudo; in a container or VM that withholds them, start it with them (a \
                worker needs a machine of its own or a privileged container)";
-    issue(Severity::Fail, format!("missing: {}", missing.join(", ")), fix)
+    problem_verdict(Severity::Fail, format!("missing: {}", missing.join(", ")), fix)
 }
 
 pub(super) fn node_name(facts: &HostFacts) -> Option<CheckVerdict> {
-    let name = &facts.name;
+    let name = &facts.node_name;
     if let Err(invalid) = cluster_model::validate::name("name", name) {
         let fix = "set another with `hostnamectl hostname NAME`, or give --name NAME";
-        return issue(Severity::Fail, format!("`{}`: {}", sanitize(name), invalid.problem), fix);
+        return problem_verdict(
+            Severity::Fail,
+            format!("`{}`: {}", sanitize(name), invalid.problem),
+            fix,
+        );
     }
     if name == "localhost" || name.starts_with("localhost.") {
         let fix = "name the machine with `hostnamectl hostname NAME`, or give --name NAME";
-        return issue(
+        return problem_verdict(
             Severity::Warn,
             format!("`{name}`, which other machines may be called too"),
             fix,
@@ -106,12 +110,16 @@ pub(super) fn data_dir(facts: &HostFacts) -> Option<CheckVerdict> {
             "mount it writable (`mount -o remount,rw $(findmnt -no TARGET -T {existing})`; see `dmesg` for \
              why it is not), or keep the state elsewhere with --data-dir"
         );
-        return issue(Severity::Fail, format!("the file system of {path} is read-only"), fix);
+        return problem_verdict(
+            Severity::Fail,
+            format!("the file system of {path} is read-only"),
+            fix,
+        );
     }
-    if let Err(error) = &dir.writable {
+    if let Err(error) = &dir.write_probe {
         let fix =
             format!("give root the right to write in {existing}, or choose another --data-dir");
-        return issue(Severity::Fail, format!("{path} cannot be written: {error}"), fix);
+        return problem_verdict(Severity::Fail, format!("{path} cannot be written: {error}"), fix);
     }
     let free = dir.free_bytes;
     let (warn_below, reason) = match facts.role {
@@ -121,8 +129,8 @@ pub(super) fn data_dir(facts: &HostFacts) -> Option<CheckVerdict> {
     let fix = format!("free or add room at {existing}: {reason}");
     let seen = format!("{path}: {} free", format_bytes(free));
     match free {
-        ..MIN_FREE_BYTES => issue(Severity::Fail, seen, fix),
-        _ if facts.role == DaemonRole::Worker && dir.no_exec => issue(
+        ..MIN_FREE_BYTES => problem_verdict(Severity::Fail, seen, fix),
+        _ if facts.role == DaemonRole::Worker && dir.no_exec => problem_verdict(
             Severity::Degraded,
             format!(
                 "the file system of {path} is mounted noexec: containers run, but no program that is in a \
@@ -132,7 +140,7 @@ pub(super) fn data_dir(facts: &HostFacts) -> Option<CheckVerdict> {
                 "`mount -o remount,exec $(findmnt -no TARGET -T {existing})`, also in /etc/fstab"
             ),
         ),
-        _ if free < warn_below => issue(Severity::Warn, seen, fix),
+        _ if free < warn_below => problem_verdict(Severity::Warn, seen, fix),
         _ => ok(seen),
     }
 }
@@ -145,15 +153,15 @@ pub(super) fn port(facts: &HostFacts) -> Option<CheckVerdict> {
     };
     match &facts.port.state {
         PortState::Free => ok(format!("{port} is free")),
-        PortState::InUse(Some(process)) if process.belongs_to(facts.role) => {
+        PortState::InUse(Some(process)) if process.is_daemon_of(facts.role) => {
             ok(format!("{port} is held by the {binary} that runs here (pid {})", process.pid))
         }
-        PortState::InUse(Some(process)) => issue(
+        PortState::InUse(Some(process)) => problem_verdict(
             Severity::Fail,
             format!("{port} is held by `{}` (pid {})", sanitize(&process.command), process.pid),
             format!("stop that program, or choose another port with {option}"),
         ),
-        PortState::InUse(None) => issue(
+        PortState::InUse(None) => problem_verdict(
             Severity::Fail,
             format!("{port} is held by another program"),
             format!(
@@ -161,7 +169,7 @@ pub(super) fn port(facts: &HostFacts) -> Option<CheckVerdict> {
                      with {option}"
             ),
         ),
-        PortState::BindFailed(error) => issue(
+        PortState::BindFailed(error) => problem_verdict(
             Severity::Fail,
             format!("cannot listen at {port}: {error}"),
             format!("choose an address and port of this machine with {option}"),
@@ -169,17 +177,17 @@ pub(super) fn port(facts: &HostFacts) -> Option<CheckVerdict> {
     }
 }
 
-pub(super) fn open_port(facts: &HostFacts) -> Option<CheckVerdict> {
+pub(super) fn port_not_firewalled(facts: &HostFacts) -> Option<CheckVerdict> {
     let port = facts.port.number;
     // The firewall cannot be inspected without nft. On workers, the `nft` check reports that it is missing.
-    let all = facts.firewall_blocks.as_ref().ok()?.iter();
+    let all = facts.firewall_blockers.as_ref().ok()?.iter();
     let is_tcp = |purpose| matches!(purpose, FirewallTraffic::Inbound(ports) if ports.protocol == PacketProtocol::Tcp);
     let closed: Vec<&FirewallBlocker> = all.filter(|block| is_tcp(block.traffic)).collect();
     if closed.is_empty() {
         return ok(format!("no packet filter here closes {port}"));
     }
     let seen = format!("{port} is closed to other machines, in: {}", format_chains(&closed));
-    issue(Severity::Degraded, seen, format_fixes(&closed))
+    problem_verdict(Severity::Degraded, seen, format_fixes(&closed))
 }
 
 pub(super) fn selinux(facts: &HostFacts) -> Option<CheckVerdict> {
@@ -190,7 +198,7 @@ pub(super) fn selinux(facts: &HostFacts) -> Option<CheckVerdict> {
     let binary = facts.role.binary_name();
     match selinux.binary_type.as_deref() {
         // systemd may start only binaries of type `bin_t` or `*_exec_t` as a service without a dedicated policy.
-        Some(kind) if kind != "bin_t" && !kind.ends_with("_exec_t") => issue(
+        Some(kind) if kind != "bin_t" && !kind.ends_with("_exec_t") => problem_verdict(
             Severity::Fail,
             format!(
                 "enforcing, and /usr/bin/{binary} has the type {kind}: systemd may not start it"
@@ -210,7 +218,7 @@ pub(super) fn file_limits(facts: &HostFacts) -> Option<CheckVerdict> {
         let fix = "start the container or VM that this machine is with CAP_SYS_RESOURCE, or with a higher limit \
                    (`--ulimit nofile=524288:524288`)";
         let seen = format!("{limit} for a process, and no service can have more");
-        return issue(Severity::Warn, seen, fix);
+        return problem_verdict(Severity::Warn, seen, fix);
     }
     let display =
         |value: Option<u64>| value.map_or("unknown".to_owned(), |value| value.to_string());
@@ -219,7 +227,7 @@ pub(super) fn file_limits(facts: &HostFacts) -> Option<CheckVerdict> {
     if is_low(limits.nr_open) || is_low(limits.file_max) {
         let fix = "`sysctl -w fs.nr_open=1048576 fs.file-max=9223372036854775807`, and the same in \
                    /etc/sysctl.d/60-cluster.conf";
-        return issue(Severity::Warn, seen, fix);
+        return problem_verdict(Severity::Warn, seen, fix);
     }
     ok(seen)
 }
@@ -243,7 +251,11 @@ pub(super) fn managers(facts: &HostFacts) -> Option<CheckVerdict> {
     let seen = format!("{} of {total} not reached: {}", unreachable.len(), unreachable.join("; "));
     let fix = "check the address (`clusterctl manager ls` shows it), that the manager runs, and that no \
                firewall on the way drops TCP to its port";
-    issue(if unreachable.len() == total { Severity::Fail } else { Severity::Warn }, seen, fix)
+    problem_verdict(
+        if unreachable.len() == total { Severity::Fail } else { Severity::Warn },
+        seen,
+        fix,
+    )
 }
 
 /// Checks the round-trip time to the nearest manager. The minimum is used, because a retransmission or a busy host
@@ -261,30 +273,30 @@ pub(super) fn manager_latency(facts: &HostFacts) -> Option<CheckVerdict> {
         "keep managers within {} ms of each other, as in one region; workers may be farther away",
         MAX_MANAGER_RTT.as_millis()
     );
-    issue(Severity::Warn, seen, fix)
+    problem_verdict(Severity::Warn, seen, fix)
 }
 
 pub(super) fn clock_skew(facts: &HostFacts) -> Option<CheckVerdict> {
     let fix = "set this machine's clock, or the manager's: `timedatectl set-ntp true`, or \
                `apt install chrony`";
     let mut worst: Option<(u64, String)> = None;
-    let mut unknown = None;
+    let mut read_error = None;
     for clock in &facts.clocks {
         match &clock.reading {
             ClockReading::InvalidCertificateDates(problem) => {
-                return issue(Severity::Fail, problem, fix);
+                return problem_verdict(Severity::Fail, problem, fix);
             }
             ClockReading::Unknown(problem) => {
-                unknown = Some(format!("{}: {problem}", clock.address))
+                read_error = Some(format!("{}: {problem}", clock.address))
             }
-            ClockReading::Skew { ms, margin_ms: within_ms } => {
-                let min_skew = ms.unsigned_abs().saturating_sub(*within_ms);
+            ClockReading::Skew { ms, margin_ms } => {
+                let min_skew = ms.unsigned_abs().saturating_sub(*margin_ms);
                 let direction = if *ms > 0 { "behind" } else { "ahead of" };
                 let seen = match min_skew {
                     0 => format!("no difference seen to {}", clock.address),
                     _ => format!(
                         "{} {direction} {}",
-                        duration::exact(ms.unsigned_abs() / 100 * 100),
+                        duration::format_exact(ms.unsigned_abs() / 100 * 100),
                         clock.address
                     ),
                 };
@@ -294,10 +306,10 @@ pub(super) fn clock_skew(facts: &HostFacts) -> Option<CheckVerdict> {
             }
         }
     }
-    match (worst, unknown) {
+    match (worst, read_error) {
         (Some((min_skew, seen)), _) => match min_skew {
-            MAX_SKEW_MS.. => issue(Severity::Fail, seen, fix),
-            WARN_SKEW_MS.. => issue(Severity::Warn, seen, fix),
+            MAX_SKEW_MS.. => problem_verdict(Severity::Fail, seen, fix),
+            WARN_SKEW_MS.. => problem_verdict(Severity::Warn, seen, fix),
             _ => ok(seen),
         },
         // An unusable manager is reported by the `managers` check and by the join itself.
@@ -310,7 +322,7 @@ pub(super) fn clock_sync(facts: &HostFacts) -> Option<CheckVerdict> {
     if facts.clock_synced? {
         ok("kept by NTP")
     } else {
-        issue(
+        problem_verdict(
             Severity::Warn,
             "not kept by NTP",
             "`timedatectl set-ntp true`; without systemd-timesyncd, `apt install chrony`",
@@ -383,7 +395,7 @@ mod tests {
     #[test]
     fn invalid_node_name_fails_and_localhost_warns() {
         let check =
-            |name: &str| check_with(DaemonRole::Worker, "hostname", |f| f.name = name.into());
+            |name: &str| check_with(DaemonRole::Worker, "hostname", |f| f.node_name = name.into());
         assert_eq!(check("a b\x1b").level, Severity::Fail);
         assert!(!check("a b\x1b").seen.contains('\x1b'));
         assert_eq!(check("localhost").level, Severity::Warn);
@@ -398,7 +410,7 @@ mod tests {
         let read_only = check(|s| s.read_only = true);
         assert_eq!(read_only.level, Severity::Fail);
         assert!(read_only.seen.contains("read-only") && read_only.fix.contains("remount,rw"));
-        assert_eq!(check(|s| s.writable = Err("no".into())).level, Severity::Fail);
+        assert_eq!(check(|s| s.write_probe = Err("no".into())).level, Severity::Fail);
         let no_exec = check(|s| s.no_exec = true);
         assert_eq!(no_exec.level, Severity::Degraded);
         assert!(no_exec.seen.contains("noexec"), "{}", no_exec.seen);
@@ -429,7 +441,7 @@ mod tests {
     #[test]
     fn blocked_port_is_reported_with_firewall_fix() {
         let finding = check_with(DaemonRole::Manager, "open-port", |f| {
-            f.firewall_blocks = Ok(vec![FirewallBlocker {
+            f.firewall_blockers = Ok(vec![FirewallBlocker {
                 traffic: FirewallTraffic::Inbound(PortRange::tcp(7100)),
                 chain: "inet firewalld filter_INPUT".into(),
                 remedy: "`firewall-cmd --add-port=7100/tcp`".into(),

@@ -2,12 +2,14 @@
 
 use std::net::IpAddr;
 
-use cluster_network::host_checks::{FirewallBlocker, FirewallTraffic, PacketProtocol, conflicts};
+use cluster_network::host_checks::{
+    FirewallBlocker, FirewallTraffic, PacketProtocol, subnet_conflicts,
+};
 
 use crate::preflight::Severity;
 use crate::preflight::facts::{HostFacts, PortState};
 
-use super::{CheckVerdict, issue, ok};
+use super::{CheckVerdict, ok, problem_verdict};
 
 /// The oldest supported nft version, which ships with Ubuntu 22.04. The verdict depends on the probes, not on the
 /// version.
@@ -20,13 +22,13 @@ pub(super) fn devices(facts: &HostFacts) -> Option<CheckVerdict> {
     let worker = facts.worker.as_ref()?;
     match worker.bridge_probe.as_ref().map(|probe| &probe.devices) {
         Ok(Ok(())) => ok("bridge and veth pair created in a scratch namespace"),
-        Ok(Err(error)) => issue(
+        Ok(Err(error)) => problem_verdict(
             Severity::Fail,
             error,
             "the kernel must have bridge and veth (`modprobe -a bridge veth`; install the full kernel \
              package instead of a stripped one)",
         ),
-        Err(error) => issue(
+        Err(error) => problem_verdict(
             Severity::Fail,
             format!("no scratch network namespace: {error}"),
             "run this as root; in a container, allow it CAP_SYS_ADMIN and network namespaces",
@@ -38,14 +40,14 @@ pub(super) fn nft(facts: &HostFacts) -> Option<CheckVerdict> {
     let worker = facts.worker.as_ref()?;
     let version = match &worker.nft_version {
         Ok(version) => version,
-        Err(error) => return issue(Severity::Degraded, error, INSTALL_NFT),
+        Err(error) => return problem_verdict(Severity::Degraded, error, INSTALL_NFT),
     };
     if let Ok(Err(error)) = worker.bridge_probe.as_ref().map(|probe| &probe.rules) {
         let fix = format!(
             "the kernel must have nftables with NAT and conntrack (`modprobe -a nf_tables nft_masq nft_ct \
              nft_chain_nat`), and nft must be {MIN_NFT_VERSION} or later"
         );
-        return issue(
+        return problem_verdict(
             Severity::Degraded,
             format!("nft {version} did not load our rules: {error}"),
             fix,
@@ -55,7 +57,7 @@ pub(super) fn nft(facts: &HostFacts) -> Option<CheckVerdict> {
         // The `devices` check reports why the probe could not run.
         return ok(format!("nft {version}; our rules were not tried"));
     }
-    if let Some(Err(error)) = &worker.router {
+    if let Some(Err(error)) = &worker.router_probe {
         let seen = format!(
             "no router can be built with nft {version}, so tasks here would have no cluster networks and no \
              names: {error}"
@@ -64,7 +66,7 @@ pub(super) fn nft(facts: &HostFacts) -> Option<CheckVerdict> {
             "the kernel must have VXLAN and these parts of nftables (`modprobe -a vxlan nft_nat nft_numgen \
              nft_socket nft_reject_ipv4`), and nft must be {MIN_NFT_VERSION} or later"
         );
-        return issue(Severity::Degraded, seen, fix);
+        return problem_verdict(Severity::Degraded, seen, fix);
     }
     ok(format!("nft {version} loaded our rules in a scratch namespace"))
 }
@@ -75,26 +77,28 @@ pub(super) fn forwarding(facts: &HostFacts) -> Option<CheckVerdict> {
     match (setting.value.as_deref(), setting.writable) {
         (Some("1"), _) => ok("net.ipv4.ip_forward = 1"),
         (Some(_), true) => ok("off; the worker lets each device forward, for containers alone"),
-        (Some(value), false) => issue(
+        (Some(value), false) => problem_verdict(
             Severity::Fail,
             format!("net.ipv4.ip_forward = {value}, and cannot be written"),
             fix,
         ),
-        (None, _) => issue(Severity::Fail, "net.ipv4.ip_forward cannot be read", "mount /proc"),
+        (None, _) => {
+            problem_verdict(Severity::Fail, "net.ipv4.ip_forward cannot be read", "mount /proc")
+        }
     }
 }
 
 pub(super) fn reverse_path(facts: &HostFacts) -> Option<CheckVerdict> {
     let filter = &facts.worker.as_ref()?.reverse_path;
-    if filter.strict.is_empty() {
+    if filter.strict_devices.is_empty() {
         return ok("not strict");
     }
-    let devices = filter.strict.join(", ");
-    if filter.uplinks < 2 {
+    let devices = filter.strict_devices.join(", ");
+    if filter.uplink_count < 2 {
         return ok(format!("strict on {devices}; harmless with one way out"));
     }
-    let seen = format!("strict on {devices}, and {} devices lead out", filter.uplinks);
-    issue(
+    let seen = format!("strict on {devices}, and {} devices lead out", filter.uplink_count);
+    problem_verdict(
         Severity::Warn,
         seen,
         "`sysctl -w net.ipv4.conf.all.rp_filter=2`, and the same in /etc/sysctl.d/60-cluster.conf \
@@ -104,7 +108,7 @@ pub(super) fn reverse_path(facts: &HostFacts) -> Option<CheckVerdict> {
 
 pub(super) fn forward_policy(facts: &HostFacts) -> Option<CheckVerdict> {
     let worker = facts.worker.as_ref()?;
-    let blocks = match blocks_for(facts, &[FirewallTraffic::Outbound, FirewallTraffic::Reply]) {
+    let blocks = match blockers_for(facts, &[FirewallTraffic::Outbound, FirewallTraffic::Reply]) {
         Ok(blocks) => blocks,
         // The `nft` check reports that nft is missing.
         Err(error) => return ok(format!("not looked at: {error}")),
@@ -120,25 +124,25 @@ pub(super) fn forward_policy(facts: &HostFacts) -> Option<CheckVerdict> {
     if worker.bridge_is_filtered {
         seen.push_str(" (and bridge-nf-call-iptables = 1: also between containers here)");
     }
-    issue(Severity::Degraded, seen, format_fixes(&blocks))
+    problem_verdict(Severity::Degraded, seen, format_fixes(&blocks))
 }
 
 pub(super) fn host_ports(facts: &HostFacts) -> Option<CheckVerdict> {
     facts.worker.as_ref()?;
     // The `forward-policy` check reports a firewall that cannot be inspected.
-    let blocks = blocks_for(facts, &[FirewallTraffic::ToHost]).ok()?;
+    let blocks = blockers_for(facts, &[FirewallTraffic::ToHost]).ok()?;
     if blocks.is_empty() || (blocks.iter().all(|o| o.is_auto_fixable) && !is_daemon_running(facts))
     {
         return ok("open to containers here");
     }
     let seen = format!("closed to containers on this machine, in: {}", format_chains(&blocks));
-    issue(Severity::Degraded, seen, format_fixes(&blocks))
+    problem_verdict(Severity::Degraded, seen, format_fixes(&blocks))
 }
 
 pub(super) fn tunnel_ports(facts: &HostFacts) -> Option<CheckVerdict> {
     facts.worker.as_ref()?;
     // The `forward-policy` check reports a firewall that cannot be inspected.
-    let all = facts.firewall_blocks.as_ref().ok()?.iter();
+    let all = facts.firewall_blockers.as_ref().ok()?.iter();
     let (seen, closed): (Vec<String>, Vec<&FirewallBlocker>) = all
         .filter_map(|block| match block.traffic {
             FirewallTraffic::Inbound(ports) if ports.protocol == PacketProtocol::Udp => {
@@ -150,7 +154,7 @@ pub(super) fn tunnel_ports(facts: &HostFacts) -> Option<CheckVerdict> {
     if closed.is_empty() {
         return ok("no packet filter here closes UDP ports 7102 and 7103");
     }
-    issue(
+    problem_verdict(
         Severity::Degraded,
         format!("closed to other workers: {}", seen.join("; ")),
         format_fixes(&closed),
@@ -160,15 +164,15 @@ pub(super) fn tunnel_ports(facts: &HostFacts) -> Option<CheckVerdict> {
 /// Returns whether the role's daemon is already running, and has therefore already tried to open the firewall.
 fn is_daemon_running(facts: &HostFacts) -> bool {
     matches!(&facts.port.state,
-        PortState::InUse(Some(process)) if process.belongs_to(facts.role))
+        PortState::InUse(Some(process)) if process.is_daemon_of(facts.role))
 }
 
-fn blocks_for<'a>(
+fn blockers_for<'a>(
     facts: &'a HostFacts,
-    purposes: &[FirewallTraffic],
+    traffic_kinds: &[FirewallTraffic],
 ) -> Result<Vec<&'a FirewallBlocker>, &'a String> {
-    let all = facts.firewall_blocks.as_ref()?.iter();
-    Ok(all.filter(|block| purposes.contains(&block.traffic)).collect())
+    let all = facts.firewall_blockers.as_ref()?.iter();
+    Ok(all.filter(|block| traffic_kinds.contains(&block.traffic)).collect())
 }
 
 pub(super) fn format_chains(blocks: &[&FirewallBlocker]) -> String {
@@ -187,7 +191,7 @@ pub(super) fn iptables_legacy(facts: &HostFacts) -> Option<CheckVerdict> {
     if tables.is_empty() {
         return ok("none");
     }
-    issue(
+    problem_verdict(
         Severity::Warn,
         format!("tables of the old iptables are loaded: {}", tables.join(", ")),
         "look at `iptables-legacy -S FORWARD`: it must not drop; better, move to nftables with \
@@ -201,29 +205,34 @@ pub(super) fn subnet(facts: &HostFacts) -> Option<CheckVerdict> {
     let routes = match &worker.routes {
         Ok(routes) => routes,
         Err(error) => {
-            return issue(
+            return problem_verdict(
                 Severity::Warn,
                 format!("routes cannot be read: {error}"),
                 "look with `ip route`",
             );
         }
     };
-    let overlap = conflicts(subnet, &worker.bridge, routes);
+    let overlap = subnet_conflicts(subnet, &worker.bridge, routes);
     let fix = "choose a free range with --subnet, such as --subnet 10.99.0.0/16; the same range may be \
                used on every worker";
-    if let Some(device) = overlap.taken {
-        return issue(Severity::Fail, format!("{subnet} is routed to {device} already"), fix);
+    if let Some(device) = overlap.conflicting_device {
+        return problem_verdict(
+            Severity::Fail,
+            format!("{subnet} is routed to {device} already"),
+            fix,
+        );
     }
-    if !overlap.shadowed.is_empty() {
-        let seen = format!("{subnet} hides part of a network at {}", overlap.shadowed.join(", "));
-        return issue(Severity::Warn, seen, fix);
+    if !overlap.shadowed_devices.is_empty() {
+        let seen =
+            format!("{subnet} hides part of a network at {}", overlap.shadowed_devices.join(", "));
+        return problem_verdict(Severity::Warn, seen, fix);
     }
     ok(format!("{subnet} is free"))
 }
 
 pub(super) fn port_range(facts: &HostFacts) -> Option<CheckVerdict> {
     let worker = facts.worker.as_ref()?;
-    let (first, last) = worker.local_ports?;
+    let (first, last) = worker.ephemeral_ports?;
     let (low, high) = PUBLISHED_PORT_RANGE;
     let mesh_port = facts.port.number;
     let reserved = |port: u16| is_listed(port, &worker.reserved_ports);
@@ -237,7 +246,7 @@ pub(super) fn port_range(facts: &HostFacts) -> Option<CheckVerdict> {
         "`sysctl -w net.ipv4.ip_local_reserved_ports={mesh_port},{low}-{high}`, and the same in \
          /etc/sysctl.d/60-cluster.conf"
     );
-    issue(Severity::Warn, format!("{seen}; services are published at {low}-{high}"), fix)
+    problem_verdict(Severity::Warn, format!("{seen}; services are published at {low}-{high}"), fix)
 }
 
 pub(super) fn name_servers(facts: &HostFacts) -> Option<CheckVerdict> {
@@ -251,7 +260,7 @@ pub(super) fn name_servers(facts: &HostFacts) -> Option<CheckVerdict> {
         Some(server) => format!("only IPv6 ones, such as {server}: containers have IPv4 alone"),
         None => "none but this machine's own loopback, which is not the containers'".to_owned(),
     };
-    issue(
+    problem_verdict(
         Severity::Degraded,
         seen,
         "give the machine a name server with an IPv4 address of the network, in /etc/resolv.conf or, with \
@@ -305,10 +314,10 @@ mod tests {
     #[test]
     fn router_failure_is_reported_with_its_cause() {
         let finding =
-            check_worker_with("nft", |w| w.router = Some(Err("unexpected tunnel".into())));
+            check_worker_with("nft", |w| w.router_probe = Some(Err("unexpected tunnel".into())));
         assert_eq!(finding.level, Severity::Degraded);
         assert!(finding.seen.contains("no router") && finding.seen.ends_with("unexpected tunnel"));
-        assert_eq!(check_worker_with("nft", |w| w.router = None).level, Severity::Ok);
+        assert_eq!(check_worker_with("nft", |w| w.router_probe = None).level, Severity::Ok);
     }
 
     #[test]
@@ -321,18 +330,18 @@ mod tests {
     fn strict_rp_filter_warns_with_two_uplinks() {
         let strict = |uplinks| {
             check_worker_with("rp-filter", |w| {
-                w.reverse_path.strict = vec!["all".into()];
-                w.reverse_path.uplinks = uplinks;
+                w.reverse_path.strict_devices = vec!["all".into()];
+                w.reverse_path.uplink_count = uplinks;
             })
             .level
         };
         assert_eq!((strict(1), strict(2)), (Severity::Ok, Severity::Warn));
     }
 
-    fn firewall_block(purpose: FirewallTraffic, worker_can_open: bool) -> FirewallBlocker {
+    fn firewall_block(traffic: FirewallTraffic, worker_can_open: bool) -> FirewallBlocker {
         let chain = "ip filter FORWARD".to_owned();
         FirewallBlocker {
-            traffic: purpose,
+            traffic,
             chain,
             remedy: "`open it`".into(),
             is_auto_fixable: worker_can_open,
@@ -341,26 +350,26 @@ mod tests {
 
     #[test]
     fn firewall_block_is_degraded_unless_worker_opens_it() {
-        let check = |name: &str, purpose, worker_can_open, state| {
+        let check = |name: &str, traffic, worker_can_open, state| {
             check_with(DaemonRole::Worker, name, |facts| {
-                facts.firewall_blocks = Ok(vec![firewall_block(purpose, worker_can_open)]);
+                facts.firewall_blockers = Ok(vec![firewall_block(traffic, worker_can_open)]);
                 facts.port.state = state;
             })
         };
-        for (name, purpose) in
+        for (name, traffic) in
             [("forward-policy", FirewallTraffic::Outbound), ("host-ports", FirewallTraffic::ToHost)]
         {
-            let closed = check(name, purpose, false, PortState::Free);
+            let closed = check(name, traffic, false, PortState::Free);
             assert_eq!((closed.level, closed.fix.as_str()), (Severity::Degraded, "`open it`"));
             assert!(closed.seen.contains("ip filter FORWARD"));
-            assert_eq!(check(name, purpose, true, PortState::Free).level, Severity::Ok);
+            assert_eq!(check(name, traffic, true, PortState::Free).level, Severity::Ok);
             // The worker is already running, so it has failed to open the firewall.
             let worker = PortOwner { pid: 7, command: "cluster-worker".into() };
-            let running = check(name, purpose, true, PortState::InUse(Some(worker)));
+            let running = check(name, traffic, true, PortState::InUse(Some(worker)));
             assert_eq!(running.level, Severity::Degraded);
         }
         let no_nft = check_with(DaemonRole::Worker, "forward-policy", |f| {
-            f.firewall_blocks = Err("no nft".into())
+            f.firewall_blockers = Err("no nft".into())
         });
         assert_eq!(no_nft.level, Severity::Ok);
     }
@@ -369,7 +378,7 @@ mod tests {
     fn blocked_tunnel_ports_are_reported_with_fix() {
         let check = |ports| {
             check_with(DaemonRole::Worker, "tunnel-ports", |facts| {
-                facts.firewall_blocks =
+                facts.firewall_blockers =
                     Ok(vec![firewall_block(FirewallTraffic::Inbound(ports), false)]);
             })
         };
@@ -417,7 +426,7 @@ mod tests {
     fn ephemeral_range_overlapping_published_ports_warns() {
         let check = |reserved: &str| {
             check_worker_with("port-range", |w| {
-                w.local_ports = Some((1024, 65535));
+                w.ephemeral_ports = Some((1024, 65535));
                 w.reserved_ports = reserved.into();
             })
         };

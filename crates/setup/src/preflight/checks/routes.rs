@@ -1,10 +1,10 @@
-//! Checks ports 80 and 443 on a worker. A conflict is a warning only while ingress is running, because the cluster may
-//! never have a route.
+//! Checks ports 80 and 443, on which a worker's ingress proxy serves HTTP routes. A conflict is a warning only while
+//! the proxy is running, because a cluster without routes never needs these ports.
 
 use cluster_network::host_checks::FirewallBlocker;
 
 use super::network::{format_chains, format_fixes};
-use super::{CheckVerdict, issue, ok};
+use super::{CheckVerdict, ok, problem_verdict};
 use crate::preflight::Severity;
 use crate::preflight::facts::{HostFacts, PortProbe, PortState};
 
@@ -25,7 +25,7 @@ pub(super) fn ports(facts: &HostFacts) -> Option<CheckVerdict> {
             }
         }
     }
-    let closed: Vec<&FirewallBlocker> = worker.route_firewall_blocks.iter().collect();
+    let closed: Vec<&FirewallBlocker> = worker.route_firewall_blockers.iter().collect();
     if !closed.is_empty() {
         seen.push(format!("closed to visitors in {}", format_chains(&closed)));
         fixes.push(format_fixes(&closed));
@@ -34,7 +34,7 @@ pub(super) fn ports(facts: &HostFacts) -> Option<CheckVerdict> {
     match (seen.is_empty(), is_serving) {
         (true, true) => ok("ingress answers on ports 80 and 443"),
         (true, false) => ok("nothing is known to take or close ports 80 and 443"),
-        (false, true) => issue(Severity::Warn, seen, fix),
+        (false, true) => problem_verdict(Severity::Warn, seen, fix),
         (false, false) => ok(format!("{seen}; before this node is to serve routes: {fix}")),
     }
 }
@@ -57,7 +57,7 @@ mod tests {
             let finding = check_worker_with("route-ports", |worker| {
                 worker.route_ports[0].state = held_by("nginx");
                 worker.route_ports[1].state = https.clone();
-                worker.route_firewall_blocks = vec![FirewallBlocker {
+                worker.route_firewall_blockers = vec![FirewallBlocker {
                     traffic: FirewallTraffic::Inbound(PortRange::tcp(443)),
                     chain: "ufw".into(),
                     remedy: "`ufw allow 443/tcp`".into(),

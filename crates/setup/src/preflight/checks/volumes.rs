@@ -1,27 +1,32 @@
-//! Checks for optional volume features. A node can run tasks without them, so these checks never fail.
+//! Checks for optional volume features, such as snapshots and second copies (replicas on another node). A node can run
+//! tasks without them, so these checks at most warn.
 
-use super::{CheckVerdict, issue, ok};
+use super::{CheckVerdict, ok, problem_verdict};
 use crate::preflight::Severity;
 use crate::preflight::facts::{HostFacts, ImageProbe, ResticStatus};
 
 pub(super) fn rsync(facts: &HostFacts) -> Option<CheckVerdict> {
-    if facts.worker.as_ref()?.rsync {
+    if facts.worker.as_ref()?.has_rsync {
         ok("installed")
     } else {
-        issue(Severity::Warn, "not installed: volumes stay on this node", "`apt install rsync`")
+        problem_verdict(
+            Severity::Warn,
+            "not installed: volumes stay on this node",
+            "`apt install rsync`",
+        )
     }
 }
 
 pub(super) fn loop_devices(facts: &HostFacts) -> Option<CheckVerdict> {
     let impact = "no volumes with a size on this node";
-    match &facts.worker.as_ref()?.ext4 {
+    match &facts.worker.as_ref()?.ext4_probe {
         ImageProbe::Works => ok("an image was mounted"),
         ImageProbe::NotInstalled => {
             let seen = format!("mkfs.ext4 is not installed: {impact}");
-            issue(Severity::Warn, seen, "`apt install e2fsprogs`")
+            problem_verdict(Severity::Warn, seen, "`apt install e2fsprogs`")
         }
-        ImageProbe::TimedOut => timed_out(),
-        ImageProbe::Fails(error) => issue(
+        ImageProbe::TimedOut => timeout_verdict(),
+        ImageProbe::Fails(error) => problem_verdict(
             Severity::Warn,
             format!("{impact}: {error}"),
             "`modprobe loop`; a node that is a container needs /dev/loop-control and /dev/loop*",
@@ -31,12 +36,12 @@ pub(super) fn loop_devices(facts: &HostFacts) -> Option<CheckVerdict> {
 
 pub(super) fn btrfs(facts: &HostFacts) -> Option<CheckVerdict> {
     let impact = "no snapshots or second copies on this node";
-    let (seen, fix) = match &facts.worker.as_ref()?.btrfs {
+    let (seen, fix) = match &facts.worker.as_ref()?.btrfs_probe {
         ImageProbe::Works => return ok("an image was mounted"),
         ImageProbe::NotInstalled => {
             (format!("not installed: {impact}"), "install btrfs-progs and restart the worker")
         }
-        ImageProbe::TimedOut => return timed_out(),
+        ImageProbe::TimedOut => return timeout_verdict(),
         ImageProbe::Fails(error) => (
             format!("{impact}: {error}"),
             "`modprobe btrfs`, or use a kernel that has it; it also needs loop devices",
@@ -54,12 +59,12 @@ pub(super) fn btrfs(facts: &HostFacts) -> Option<CheckVerdict> {
     } else {
         fix
     };
-    issue(Severity::Warn, seen, fix)
+    problem_verdict(Severity::Warn, seen, fix)
 }
 
-fn timed_out() -> Option<CheckVerdict> {
+fn timeout_verdict() -> Option<CheckVerdict> {
     let fix = "run `clusterctl doctor` again when the machine is less busy";
-    issue(Severity::Warn, "unknown: creating or mounting a test image timed out", fix)
+    problem_verdict(Severity::Warn, "unknown: creating or mounting a test image timed out", fix)
 }
 
 pub(super) fn restic(facts: &HostFacts) -> Option<CheckVerdict> {
@@ -75,11 +80,11 @@ pub(super) fn restic(facts: &HostFacts) -> Option<CheckVerdict> {
         ),
         ResticStatus::TooOld(version) => {
             let seen = format!("version {version} is too old to open the backups of newer ones");
-            return issue(Severity::Warn, seen, format!("install {download}"));
+            return problem_verdict(Severity::Warn, seen, format!("install {download}"));
         }
         ResticStatus::Fails(error) => (error.clone(), format!("install {download}")),
     };
-    issue(Severity::Warn, format!("{seen}: no backups from here"), fix)
+    problem_verdict(Severity::Warn, format!("{seen}: no backups from here"), fix)
 }
 
 #[cfg(test)]
@@ -90,22 +95,22 @@ mod tests {
 
     #[test]
     fn missing_package_and_kernel_support_have_different_fixes() {
-        let missing = check_worker_with("btrfs", |w| w.btrfs = ImageProbe::NotInstalled);
+        let missing = check_worker_with("btrfs", |w| w.btrfs_probe = ImageProbe::NotInstalled);
         assert!(missing.level == Severity::Warn && missing.fix.contains("install btrfs-progs"));
         let unknown = ImageProbe::Fails("unknown filesystem type 'btrfs'".into());
-        let unsupported = check_worker_with("btrfs", |w| w.btrfs = unknown.clone());
+        let unsupported = check_worker_with("btrfs", |w| w.btrfs_probe = unknown.clone());
         assert!(
             unsupported.seen.contains("unknown filesystem")
                 && unsupported.fix.contains("modprobe btrfs")
         );
         let no_device =
-            check_worker_with("loop", |w| w.ext4 = ImageProbe::Fails("no device".into()));
+            check_worker_with("loop", |w| w.ext4_probe = ImageProbe::Fails("no device".into()));
         assert!(no_device.level == Severity::Warn && no_device.fix.contains("modprobe loop"));
     }
 
     #[test]
     fn timeout_is_not_blamed_on_the_kernel() {
-        let check = check_worker_with("btrfs", |w| w.btrfs = ImageProbe::TimedOut);
+        let check = check_worker_with("btrfs", |w| w.btrfs_probe = ImageProbe::TimedOut);
         assert!(check.seen.contains("timed out") && !check.fix.contains("modprobe"), "{check:?}");
     }
 
@@ -113,7 +118,7 @@ mod tests {
     fn red_hat_fix_does_not_suggest_installing_btrfs() {
         let check = check_with(DaemonRole::Worker, "btrfs", |facts| {
             facts.kernel = "5.14.0-503.11.1.el9_5.x86_64".into();
-            facts.worker.as_mut().unwrap().btrfs = ImageProbe::NotInstalled;
+            facts.worker.as_mut().unwrap().btrfs_probe = ImageProbe::NotInstalled;
         });
         assert!(check.fix.starts_with("Red Hat's kernels have no btrfs"), "{check:?}");
     }

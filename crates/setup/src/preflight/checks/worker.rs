@@ -4,7 +4,7 @@ use crate::preflight::Severity;
 use crate::preflight::facts::{CgroupLayout, HostFacts, UnifiedCgroup};
 
 use super::common::kernel_version;
-use super::{CheckVerdict, issue, ok};
+use super::{CheckVerdict, ok, problem_verdict};
 
 const REQUIRED_CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 const MIN_PIDS: u64 = 32_768;
@@ -17,7 +17,7 @@ const CGROUP_V2_FIX: &str = "boot with cgroup v2: add systemd.unified_cgroup_hie
 
 pub(super) fn cgroup(facts: &HostFacts) -> Option<CheckVerdict> {
     match &facts.worker.as_ref()?.cgroup {
-        CgroupLayout::None => issue(
+        CgroupLayout::None => problem_verdict(
             Severity::Fail,
             "no cgroup hierarchy is mounted",
             "`mount -t cgroup2 none /sys/fs/cgroup` (systemd does it at boot)",
@@ -33,14 +33,14 @@ fn cgroup_v1(controllers: &[(&'static str, Result<(), String>)]) -> Option<Check
         .filter_map(|(name, result)| Some(format!("{name}: {}", result.as_ref().err()?)))
         .collect();
     if broken.is_empty() {
-        return issue(
+        return problem_verdict(
             Severity::Warn,
             "version 1: works, but systemd and kernels are leaving it",
             CGROUP_V2_FIX,
         );
     }
     let seen = format!("version 1, and no groups can be made: {}", broken.join("; "));
-    issue(
+    problem_verdict(
         Severity::Fail,
         seen,
         format!("{CGROUP_V2_FIX}; in a container, mount its cgroups writable"),
@@ -53,8 +53,8 @@ fn cgroup_v2(unified: &UnifiedCgroup) -> Option<CheckVerdict> {
         "the worker needs a cgroup of its own with all controllers: start it from its unit, which has \
          Delegate=yes; in a container, mount {dir} writable with a private cgroup namespace"
     );
-    if let Err(error) = &unified.creatable {
-        return issue(
+    if let Err(error) = &unified.create_probe {
+        return problem_verdict(
             Severity::Fail,
             format!("no group can be made in {dir}: {error}"),
             delegation_fix,
@@ -63,7 +63,7 @@ fn cgroup_v2(unified: &UnifiedCgroup) -> Option<CheckVerdict> {
     let missing_from = |set: &std::collections::BTreeSet<String>| -> Vec<&str> {
         REQUIRED_CONTROLLERS.into_iter().filter(|name| !set.contains(*name)).collect()
     };
-    let unavailable = missing_from(&unified.available);
+    let unavailable = missing_from(&unified.available_controllers);
     if !unavailable.is_empty() {
         let seen = format!("{dir} does not have: {}", unavailable.join(", "));
         if !unified.v1_mounts.is_empty() {
@@ -72,7 +72,7 @@ fn cgroup_v2(unified: &UnifiedCgroup) -> Option<CheckVerdict> {
                 "`umount {}`, and find what mounts cgroups of version 1 there at boot",
                 format_v1_mounts(unified)
             );
-            return issue(Severity::Fail, seen, fix);
+            return problem_verdict(Severity::Fail, seen, fix);
         }
         // Raspberry Pi kernels disable the memory controller by default.
         let memory_hint = if unavailable.contains(&"memory") {
@@ -85,12 +85,12 @@ fn cgroup_v2(unified: &UnifiedCgroup) -> Option<CheckVerdict> {
             "{delegation_fix}; if the machine's root lacks them too (`cat /sys/fs/cgroup/cgroup.controllers`), \
              remove cgroup_disable=… from the kernel's command line{memory_hint}"
         );
-        return issue(Severity::Fail, seen, fix);
+        return problem_verdict(Severity::Fail, seen, fix);
     }
-    let disabled = missing_from(&unified.enabled);
-    if !disabled.is_empty() && !unified.can_enable {
+    let disabled = missing_from(&unified.enabled_controllers);
+    if !disabled.is_empty() && !unified.can_enable_controllers {
         let seen = format!("{dir} does not hand down: {}", disabled.join(", "));
-        return issue(Severity::Fail, seen, delegation_fix);
+        return problem_verdict(Severity::Fail, seen, delegation_fix);
     }
     let status = if disabled.is_empty() { "handed down" } else { "can be handed down" };
     let mut seen = format!("version 2; {} {status}", REQUIRED_CONTROLLERS.join(", "));
@@ -108,9 +108,9 @@ fn format_v1_mounts(unified: &UnifiedCgroup) -> String {
 
 pub(super) fn overlay(facts: &HostFacts) -> Option<CheckVerdict> {
     let path = facts.data_dir.path.display();
-    match &facts.worker.as_ref()?.overlay {
+    match &facts.worker.as_ref()?.overlay_probe {
         Ok(()) => ok(format!("mounted and written in the file system of {path}")),
-        Err(error) => issue(
+        Err(error) => problem_verdict(
             Severity::Fail,
             format!("no overlay mount in the file system of {path}: {error}"),
             "keep the state on ext4, or XFS made with ftype=1 (not on NFS, tmpfs of old kernels, or \
@@ -121,9 +121,9 @@ pub(super) fn overlay(facts: &HostFacts) -> Option<CheckVerdict> {
 }
 
 pub(super) fn xattr(facts: &HostFacts) -> Option<CheckVerdict> {
-    match &facts.worker.as_ref()?.xattr {
+    match &facts.worker.as_ref()?.xattr_probe {
         Ok(()) => ok("kept"),
-        Err(error) => issue(
+        Err(error) => problem_verdict(
             Severity::Fail,
             format!("extended attributes cannot be set: {error}"),
             "keep the state on a file system with extended attributes (ext4, XFS, btrfs), not mounted \
@@ -137,7 +137,7 @@ pub(super) fn pids(facts: &HostFacts) -> Option<CheckVerdict> {
     if limit >= MIN_PIDS {
         return ok(format!("{limit} processes and threads"));
     }
-    issue(
+    problem_verdict(
         Severity::Warn,
         format!("{limit} processes and threads at most"),
         "`sysctl -w kernel.pid_max=4194304 kernel.threads-max=131072`, and the same in \
@@ -150,7 +150,7 @@ pub(super) fn inotify(facts: &HostFacts) -> Option<CheckVerdict> {
     if instances >= MIN_INOTIFY_INSTANCES {
         return ok(format!("{instances} instances for each user"));
     }
-    issue(
+    problem_verdict(
         Severity::Warn,
         format!("{instances} instances for each user"),
         "`sysctl -w fs.inotify.max_user_instances=8192 fs.inotify.max_user_watches=524288`, and the \
@@ -159,11 +159,11 @@ pub(super) fn inotify(facts: &HostFacts) -> Option<CheckVerdict> {
 }
 
 pub(super) fn map_count(facts: &HostFacts) -> Option<CheckVerdict> {
-    let limit = facts.worker.as_ref()?.map_count?;
+    let limit = facts.worker.as_ref()?.max_map_count?;
     if limit >= MIN_MAP_COUNT {
         return ok(format!("{limit} memory areas for each process"));
     }
-    issue(
+    problem_verdict(
         Severity::Warn,
         format!("{limit} memory areas for each process"),
         "`sysctl -w vm.max_map_count=1048576`, and the same in /etc/sysctl.d/60-cluster.conf",
@@ -176,7 +176,7 @@ pub(super) fn memory_reclaim(facts: &HostFacts) -> Option<CheckVerdict> {
     if !facts.worker.as_ref()?.multi_gen_lru || kernel_version(facts)? >= (6, 13) {
         return None;
     }
-    issue(
+    problem_verdict(
         Severity::Warn,
         "the multi-generational LRU is enabled, and has a bug before Linux 6.13",
         "disable it: `echo 'w /sys/kernel/mm/lru_gen/enabled - - - - n' >/etc/tmpfiles.d/lru-gen.conf \
@@ -211,18 +211,19 @@ mod tests {
 
     #[test]
     fn undelegated_cgroup_fails() {
-        let read_only = check_unified_with(|u| u.creatable = Err("Read-only file system".into()));
+        let read_only =
+            check_unified_with(|u| u.create_probe = Err("Read-only file system".into()));
         assert_eq!(read_only.level, Severity::Fail);
         assert!(read_only.fix.contains("Delegate=yes"));
         let no_memory = check_unified_with(|u| {
-            u.available.remove("memory");
+            u.available_controllers.remove("memory");
         });
         assert_eq!(no_memory.level, Severity::Fail);
         assert!(no_memory.seen.ends_with("does not have: memory"));
         assert!(no_memory.fix.contains("cgroup_enable=memory"));
         let disabled = check_unified_with(|u| {
-            u.enabled.clear();
-            u.can_enable = false;
+            u.enabled_controllers.clear();
+            u.can_enable_controllers = false;
         });
         assert_eq!(disabled.level, Severity::Fail);
         assert!(disabled.seen.contains("cpu, memory, pids"));
@@ -230,7 +231,7 @@ mod tests {
 
     #[test]
     fn controllers_that_can_be_enabled_pass() {
-        assert_eq!(check_unified_with(|u| u.enabled.clear()).level, Severity::Ok);
+        assert_eq!(check_unified_with(|u| u.enabled_controllers.clear()).level, Severity::Ok);
     }
 
     #[test]
@@ -250,11 +251,12 @@ mod tests {
 
     #[test]
     fn missing_overlay_or_xattr_support_fails() {
-        let overlay = check_worker_with("overlay", |w| w.overlay = Err("Invalid argument".into()));
+        let overlay =
+            check_worker_with("overlay", |w| w.overlay_probe = Err("Invalid argument".into()));
         assert_eq!(overlay.level, Severity::Fail);
         assert!(overlay.fix.contains("ftype=1"));
         assert_eq!(
-            check_worker_with("xattr", |w| w.xattr = Err("no".into())).level,
+            check_worker_with("xattr", |w| w.xattr_probe = Err("no".into())).level,
             Severity::Fail
         );
     }
@@ -268,7 +270,7 @@ mod tests {
         let few = check_worker_with("inotify", |w| w.inotify_instances = Some(128));
         assert_eq!(few.level, Severity::Warn);
         assert_eq!(
-            check_worker_with("map-count", |w| w.map_count = Some(65_530)).level,
+            check_worker_with("map-count", |w| w.max_map_count = Some(65_530)).level,
             Severity::Warn
         );
     }
@@ -280,7 +282,7 @@ mod tests {
         assert!(unused.seen.contains("/sys/fs/cgroup/systemd is not used"));
         let holds_memory = check_unified_with(|u| {
             u.v1_mounts = vec!["/cgroup/memory".into()];
-            u.available.remove("memory");
+            u.available_controllers.remove("memory");
         });
         assert_eq!(holds_memory.level, Severity::Fail);
         assert!(holds_memory.fix.contains("umount /cgroup/memory"));

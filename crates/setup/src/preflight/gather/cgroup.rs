@@ -36,8 +36,8 @@ fn detect_layout(mountinfo: &str, root: &Path, parent: &Path) -> CgroupLayout {
     }
     let mounted_v1 =
         |name: &str| v1.iter().find(|(options, _)| options.split(',').any(|option| option == name));
-    // If v2 is mounted at the root, it has the controllers, even if legacy software also mounts v1 hierarchies.
-    // Otherwise v1 has the controllers when both are mounted.
+    // Decide which version owns the controllers. If v2 is mounted at `root`, v2 owns them, even if legacy software also
+    // mounts v1 hierarchies. If v2 is mounted elsewhere (a hybrid host), v1 owns them.
     if v2.as_deref() != Some(root) && V1_CONTROLLERS.iter().any(|name| mounted_v1(name).is_some()) {
         let probe_controller = |name: &&'static str| {
             let result = match mounted_v1(name) {
@@ -78,10 +78,10 @@ fn probe_unified(dir: PathBuf) -> UnifiedCgroup {
     let is_empty = fs::read_to_string(dir.join("cgroup.procs")).is_ok_and(|text| text.is_empty());
     let writable = access(&dir.join("cgroup.subtree_control"), AccessFlags::W_OK).is_ok();
     UnifiedCgroup {
-        available: read_controllers("cgroup.controllers"),
-        enabled: read_controllers("cgroup.subtree_control"),
-        creatable: try_create_child(&dir),
-        can_enable: writable && (is_root || is_empty),
+        available_controllers: read_controllers("cgroup.controllers"),
+        enabled_controllers: read_controllers("cgroup.subtree_control"),
+        create_probe: try_create_child(&dir),
+        can_enable_controllers: writable && (is_root || is_empty),
         v1_mounts: Vec::new(),
         dir,
     }
@@ -131,9 +131,9 @@ mod tests {
         fs::write(parent.join("cgroup.subtree_control"), "\n").unwrap();
         assert_eq!(nearest_existing(mount, Path::new("/cluster/deep/er")), parent);
         let cgroup = probe_unified(parent.clone());
-        assert_eq!(cgroup.available, ["cpu", "memory"].map(str::to_owned).into());
-        assert!(cgroup.enabled.is_empty() && cgroup.can_enable);
+        assert_eq!(cgroup.available_controllers, ["cpu", "memory"].map(str::to_owned).into());
+        assert!(cgroup.enabled_controllers.is_empty() && cgroup.can_enable_controllers);
         fs::write(parent.join("cgroup.procs"), "1\n").unwrap();
-        assert!(!probe_unified(parent).can_enable, "the cgroup contains a process");
+        assert!(!probe_unified(parent).can_enable_controllers, "the cgroup contains a process");
     }
 }

@@ -13,7 +13,8 @@ use crate::preflight::facts::ImageProbe;
 
 /// Size of the smallest btrfs image that workers create.
 const IMAGE_BYTES: u64 = 128 << 20;
-/// The first mount loads kernel modules, some of which run benchmarks.
+/// Timeout for each command. It is long because the first mount loads kernel modules, some of which run benchmarks when
+/// they are loaded.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates a file system of type `fs_type` below `dir`, and mounts it in a private mount namespace.
@@ -27,7 +28,8 @@ pub(super) async fn probe_image(dir: &Path, fs_type: &str) -> ImageProbe {
         Ok(scratch) => scratch,
         Err(error) => return ImageProbe::Fails(error.to_string()),
     };
-    // Some kernels mount btrfs with its default sector size, but not with the one that volumes use.
+    // Use the same mkfs options as real volumes, because some kernels mount btrfs with its default sector size but not
+    // with the sector size of volumes.
     let options: &[&str] = if fs_type == "btrfs" { &MKFS_BTRFS_OPTIONS } else { &["-q"] };
     match run(scratch.path(), &format!("mkfs.{fs_type}"), &[options, &["image"]].concat()).await {
         ImageProbe::Works => {}

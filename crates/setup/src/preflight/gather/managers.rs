@@ -24,7 +24,7 @@ pub(super) async fn probe_all(
     options: &PreflightOptions,
 ) -> (Vec<ManagerProbe>, Vec<ManagerClock>) {
     let probes = join_all(options.managers.iter().map(|address| probe_connection(address))).await;
-    let Some(ca) = options.ca else { return (probes, Vec::new()) };
+    let Some(ca) = options.ca_digest else { return (probes, Vec::new()) };
     let clock_probes = probes.into_iter().map(|mut manager| async move {
         if manager.rtt.is_err() {
             return (manager, None);
@@ -180,7 +180,7 @@ mod tests {
     async fn probe_one(address: String, ca: CaDigest) -> (ManagerProbe, Option<ClockReading>) {
         let options = PreflightOptions {
             managers: vec![address],
-            ca: Some(ca),
+            ca_digest: Some(ca),
             ..PreflightOptions::new(crate::preflight::DaemonRole::Worker)
         };
         let (mut probes, mut clocks) = probe_all(&options).await;

@@ -19,14 +19,14 @@ const IP_FORWARD_PATH: &str = "/proc/sys/net/ipv4/ip_forward";
 
 pub(super) struct NetworkFacts {
     pub bridge_probe: Result<NetworkDryRun, String>,
-    pub router: Option<Result<(), String>>,
+    pub router_probe: Option<Result<(), String>>,
     pub nft_version: Result<String, String>,
     pub legacy_tables: Vec<String>,
     pub bridge_is_filtered: bool,
     pub forwarding: SysctlState,
     pub reverse_path: ReversePathFilter,
     pub routes: Result<Vec<LocalRoute>, String>,
-    pub local_ports: Option<(u16, u16)>,
+    pub ephemeral_ports: Option<(u16, u16)>,
 }
 
 pub(super) async fn probe(options: &PreflightOptions) -> NetworkFacts {
@@ -44,13 +44,15 @@ pub(super) async fn probe(options: &PreflightOptions) -> NetworkFacts {
     let mut uplinks: Vec<&str> = default_routes.map(|route| route.device.as_str()).collect();
     uplinks.sort_unstable();
     uplinks.dedup();
-    let reverse_path =
-        ReversePathFilter { strict: strict_rp_filter_devices(&uplinks), uplinks: uplinks.len() };
+    let reverse_path = ReversePathFilter {
+        strict_devices: strict_rp_filter_devices(&uplinks),
+        uplink_count: uplinks.len(),
+    };
     // The file does not exist unless iptables-legacy is loaded.
     let legacy = read_trimmed("/proc/net/ip_tables_names").unwrap_or_default();
     NetworkFacts {
         bridge_probe,
-        router: if has_router(options) { Some(probe_router().await) } else { None },
+        router_probe: if has_router(options) { Some(probe_router().await) } else { None },
         nft_version: host_checks::nft_version().await,
         legacy_tables: legacy.lines().map(str::to_owned).collect(),
         bridge_is_filtered: read_trimmed("/proc/sys/net/bridge/bridge-nf-call-iptables").as_deref()
@@ -61,14 +63,14 @@ pub(super) async fn probe(options: &PreflightOptions) -> NetworkFacts {
         },
         reverse_path,
         routes,
-        local_ports: parse_port_range(
+        ephemeral_ports: parse_port_range(
             &read_trimmed("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default(),
         ),
     }
 }
 
-/// Returns whether the worker has a router. If two workers share a host, only the worker with the default bridge has
-/// one.
+/// Returns whether the worker has a router, which connects its tasks to cluster networks. If two workers share a host,
+/// only the worker with the default bridge has a router.
 fn has_router(options: &PreflightOptions) -> bool {
     options.bridge == BridgeConfig::new("").bridge_name
 }
@@ -98,7 +100,7 @@ pub(super) async fn firewall_blocks(
     if !options.listen.is_loopback() {
         // Other nodes connect through the device that leads to the managers. Finding it may block on DNS.
         let managers = options.managers.clone();
-        let device = tokio::task::spawn_blocking(move || address::route_device(&managers));
+        let device = tokio::task::spawn_blocking(move || address::device_towards(&managers));
         inbound.device = device.await.ok().flatten();
         inbound.ports.push(PortRange::tcp(options.port));
         if options.role == DaemonRole::Worker {
@@ -106,15 +108,15 @@ pub(super) async fn firewall_blocks(
         }
     }
     let blocks = host_checks::firewall_blockers(&devices, uplink, &inbound).await?;
-    let is_relevant = |purpose: FirewallTraffic| {
-        matches!(purpose, FirewallTraffic::Inbound(_)) || options.role == DaemonRole::Worker
+    let is_relevant = |traffic: FirewallTraffic| {
+        matches!(traffic, FirewallTraffic::Inbound(_)) || options.role == DaemonRole::Worker
     };
     Ok(blocks.into_iter().filter(|block| is_relevant(block.traffic)).collect())
 }
 
 /// Returns the firewall rules that block external clients from these TCP ports. Errors are ignored here, because
 /// [`firewall_blocks`] reports them.
-pub(super) async fn public_port_blocks(
+pub(super) async fn public_port_blockers(
     options: &PreflightOptions,
     ports: &[u16],
 ) -> Vec<FirewallBlocker> {

@@ -40,8 +40,9 @@ fn find_owner(port: u16) -> Option<PortOwner> {
         })
 }
 
-/// Returns the name of a process. Up to release 0.3.0 the traffic process was started as `/proc/self/exe` and did not
-/// set its name, and such a process outlives an upgrade.
+/// Returns the name of a process, with a special case for the worker's traffic process, which holds the published
+/// ports. Up to release 0.3.0 that process was started as `/proc/self/exe` and therefore had the name `exe`. It keeps
+/// running across an upgrade, so it is recognized by its command line.
 fn process_name(name: String, command_line: &[u8]) -> String {
     let is_traffic = name == "exe" && command_line.starts_with(b"cluster-worker\0traffic\0");
     if is_traffic { "cluster-traffic".to_owned() } else { name }

@@ -29,7 +29,7 @@ pub(super) fn probe_data_dir(path: &Path) -> DataDirFacts {
         read_only: flags.contains(FsFlags::ST_RDONLY),
         no_exec: flags.contains(FsFlags::ST_NOEXEC),
         free_bytes,
-        writable: create_scratch_dir(&existing).map(drop).map_err(|error| error.to_string()),
+        write_probe: create_scratch_dir(&existing).map(drop).map_err(|error| error.to_string()),
         path,
         nearest_existing: existing,
     }
@@ -111,9 +111,9 @@ mod tests {
         let facts = probe_data_dir(&dir.path().join("a/b"));
         assert_eq!(facts.nearest_existing, dir.path());
         assert!(facts.free_bytes > 0 && !facts.read_only);
-        assert_eq!(facts.writable, Ok(()));
+        assert_eq!(facts.write_probe, Ok(()));
         let unwritable = probe_data_dir(Path::new("/proc/cluster"));
-        assert!(unwritable.writable.is_err(), "{unwritable:?}");
+        assert!(unwritable.write_probe.is_err(), "{unwritable:?}");
     }
 
     #[test]

@@ -17,8 +17,10 @@ fn create_copy(
     format: StorageFormat,
     text: &str,
 ) -> CopySubvolumes {
-    let dir =
-        volumes.node.dirs.copy_dir(&required_copy(&Some(pb_copy(epoch))).expect("a valid copy"));
+    let dir = volumes
+        .node
+        .dirs
+        .copy_dir(&decode_required_copy(&Some(pb_copy(epoch))).expect("a valid copy"));
     let mount_ref = volumes.mount_refs.acquire(dir, 1);
     let data = image_files::open(&volumes.node.file_systems, &mount_ref, format).expect("created");
     image_files::ensure_data_dir(&data)
@@ -64,12 +66,12 @@ async fn revert_waits_for_containers_and_is_idempotent() {
     let label = label.to_string();
     volumes.attachments.adopt(TaskId(1), Some(&label));
     assert_eq!(run_restore(&volumes, restore_item(1, &[1], 4, 0)).await, None);
-    assert_eq!(read(&part.data()), "damaged");
+    assert_eq!(read(&part.data_path()), "damaged");
     volumes.attachments.detach(TaskId(1));
     for _ in 0..2 {
         assert_eq!(run_restore(&volumes, restore_item(1, &[1], 4, 0)).await.as_deref(), Some(""));
         assert_eq!(
-            [read(&part.data()), read(&part.path(SubvolumeKind::SetAside, 9))],
+            [read(&part.data_path()), read(&part.path(SubvolumeKind::SetAside, 9))],
             ["good", "damaged"]
         );
     }
@@ -111,6 +113,6 @@ async fn missing_source_fails_without_restoring_other_data() {
         let error = run_restore(&volumes, item).await.expect("the restore finished");
         assert!(error.ends_with(" 4 is no longer on its node"), "{error}");
     }
-    assert_eq!(read(&part.data()), "today's");
+    assert_eq!(read(&part.data_path()), "today's");
     assert!(!fixture.copy_dir(20).exists() && !fixture.copy_dir(3).exists());
 }

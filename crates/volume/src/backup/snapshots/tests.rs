@@ -12,7 +12,7 @@ fn start(part: &CopySubvolumes, revision: u32, exclusive: bool) {
     let next =
         NextWriter { writer: &writer, at_ms: unix_time_ms(), snapshots_enabled: true, exclusive };
     record_writer(part, &next).expect("writer is recorded");
-    fs::write(part.data().join("rows"), revision.to_string()).expect("written");
+    fs::write(part.data_path().join("rows"), revision.to_string()).expect("written");
 }
 
 /// Describes each snapshot by its number, the revisions before and after it, and the revision that wrote its data.
@@ -89,9 +89,9 @@ fn removed_aside_is_deleted_immediately_with_nested_subvolumes() {
     let part = fixture.btrfs_copy(1);
     start(&part, 1, true);
     part.snapshot(SubvolumeKind::SetAside, 2).expect("created");
-    let inner = part.data().join("directory/inner");
-    fs::create_dir(part.data().join("directory")).expect("created");
-    fixture.file_systems.create(&inner).expect("created");
+    let inner = part.data_path().join("directory/inner");
+    fs::create_dir(part.data_path().join("directory")).expect("created");
+    fixture.file_systems.create_subvolume(&inner).expect("created");
     fixture.file_systems.snapshot(&inner, &inner.join("read-only"), false).expect("created");
     let mut file = File::create(inner.join("large")).expect("created");
     io::copy(&mut io::repeat(7).take(40 << 20), &mut file).expect("written");
@@ -112,7 +112,7 @@ fn last_snapshot_is_deleted_only_if_that_frees_space() {
     let fixture = VolumeFixture::new();
     let part = fixture.btrfs_copy(1);
     let fill = |name: &str, mebibytes: u64| {
-        let mut file = File::create(part.data().join(name)).expect("created");
+        let mut file = File::create(part.data_path().join(name)).expect("created");
         io::copy(&mut io::repeat(7).take(mebibytes << 20), &mut file).expect("written");
         file.sync_all().expect("synced");
     };
@@ -124,7 +124,7 @@ fn last_snapshot_is_deleted_only_if_that_frees_space() {
     let state = prune(&part, &part_keeping(2), &[]).expect("pruned");
     assert_eq!((state.snapshots.len(), state.pruned_for_space), (1, false));
 
-    fs::remove_file(part.data().join("table")).expect("removed");
+    fs::remove_file(part.data_path().join("table")).expect("removed");
     let state = prune(&part, &part_keeping(2), &[]).expect("pruned");
     assert_eq!((state.snapshots.len(), state.pruned_for_space), (0, true));
 }
@@ -158,14 +158,14 @@ async fn snapshots_pruned_for_space_are_reported_to_managers() {
     let fixture = VolumeFixture::new();
     let (part, volumes) = (fixture.btrfs_copy(1), fixture.volumes(fixture.file_systems.clone()));
     let fill = |name: &str| {
-        let mut file = File::create(part.data().join(name)).expect("created");
+        let mut file = File::create(part.data_path().join(name)).expect("created");
         io::copy(&mut io::repeat(7).take(54 << 20), &mut file).expect("written");
         file.sync_all().expect("written");
     };
     start(&part, 1, true);
     fill("old");
     start(&part, 2, true);
-    fs::remove_file(part.data().join("old")).expect("removed");
+    fs::remove_file(part.data_path().join("old")).expect("removed");
     start(&part, 3, true);
     let send_orders = async |known_snapshots: &[u64]| {
         let part = pb::SizedPart { known_snapshots: known_snapshots.to_vec(), ..part_keeping(3) };

@@ -52,9 +52,9 @@ fn release_affects_only_leased_copies_and_renewals_continue() {
     let (_dir, leases) = empty_leases();
     let (leased, unleased) = (lease(&leases, 1), lease(&leases, 2));
     leases.set_desired(&work(&[(1, true), (2, false)]));
-    assert!(!leases.is_released(&leased));
-    leases.release();
-    assert!(leases.is_released(&leased) && !leases.is_released(&unleased));
+    assert!(!leases.must_stop_for_shutdown(&leased));
+    leases.begin_shutdown();
+    assert!(leases.must_stop_for_shutdown(&leased) && !leases.must_stop_for_shutdown(&unleased));
     leases.renew_all(BootInstant::now());
     assert!(leases.is_armed(&part_copy(1)));
 }
@@ -86,10 +86,10 @@ fn corrupt_lease_file_counts_as_expired() {
     let lease = lease(&leases, 1);
     file::write(&lease.files[0], u64::MAX).unwrap();
     let leases = VolumeLeases::load(dir.path().join("leases"));
-    assert!(leases.has_killed(&lease));
+    assert!(leases.has_recently_expired(&lease));
     leases.renew_all(BootInstant::now());
     assert!(lease.next_check_delay().is_some());
-    assert!(leases.has_killed(&lease), "a supervisor may see the kill only now");
+    assert!(leases.has_recently_expired(&lease), "a supervisor may see the kill only now");
 }
 
 #[test]

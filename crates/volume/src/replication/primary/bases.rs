@@ -6,9 +6,10 @@
 //! free and the free space has halved since the base was created, all rounds are deleted and the next send is a full
 //! one. A nearly full volume whose free space does not shrink keeps its base.
 //!
-//! A volume with no free space at all never keeps a base, even an unchanged one. Volumes are mounted with `nodatacow`,
-//! so a task can overwrite its files in a full volume, but only while no snapshot shares their blocks. A base would
-//! also pin the space of deleted files. Neither would show as a further loss of free space.
+//! A volume with no free space at all never keeps a base, although its free space cannot shrink any further. A base
+//! would harm the task in two ways. It would pin the space of deleted files. It would also make overwrites fail:
+//! volumes are mounted with `nodatacow`, so a task can overwrite its files in a full volume, but only while no snapshot
+//! shares their blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,7 +25,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::Primaries;
 use super::round::OutgoingPart;
-use crate::orders::required_copy;
+use crate::orders::decode_required_copy;
 use crate::replication::protocol::{SnapshotId, is_btrfs_error};
 use crate::storage::file_systems::FileSystemSpace;
 use crate::storage::subvolumes::{CopySubvolumes, SubvolumeKind};
@@ -58,11 +59,11 @@ pub struct IncrementalBase {
 
 struct BaseState {
     /// The newest round that both nodes have.
-    common: Option<u64>,
+    common_round: Option<u64>,
     /// The round that was sent last. The secondary may have it even without having confirmed it.
-    sent: Option<u64>,
+    sent_round: Option<u64>,
     /// The first round that this process created for the destination.
-    first: Option<u64>,
+    first_round: Option<u64>,
     /// The secondary has not listed its rounds yet, so any round from before this process started may be the common
     /// one.
     awaits_listing: bool,
@@ -83,9 +84,9 @@ impl BaseRegistry {
     fn get_or_create(&self, copy_dir: &Path, epoch: u64) -> Arc<IncrementalBase> {
         let new = || {
             let state = BaseState {
-                common: None,
-                sent: None,
-                first: None,
+                common_round: None,
+                sent_round: None,
+                first_round: None,
                 awaits_listing: epoch != UNKNOWN_EPOCH,
                 free_bytes: None,
                 used_at: Instant::now(),
@@ -130,17 +131,17 @@ impl BaseRegistry {
 impl IncrementalBase {
     pub fn start_round(&self, parent: Option<SnapshotId>, round: u64, space: FileSystemSpace) {
         let mut state = lock(&self.state);
-        state.common =
+        state.common_round =
             if let Some(SnapshotId::Round(common)) = parent { Some(common) } else { None };
-        (state.sent, state.awaits_listing) = (Some(round), false);
-        state.first.get_or_insert(round);
-        state.free_bytes = state.common.and(state.free_bytes).or(Some(space.free_bytes));
+        (state.sent_round, state.awaits_listing) = (Some(round), false);
+        state.first_round.get_or_insert(round);
+        state.free_bytes = state.common_round.and(state.free_bytes).or(Some(space.free_bytes));
     }
 
     /// Records that the secondary has the sent round. `space` was measured when that round started.
     pub fn confirm_round(&self, space: FileSystemSpace) {
         let mut state = lock(&self.state);
-        (state.common, state.free_bytes) = (state.sent.take(), Some(space.free_bytes));
+        (state.common_round, state.free_bytes) = (state.sent_round.take(), Some(space.free_bytes));
         state.failures = 0;
     }
 
@@ -171,15 +172,15 @@ impl IncrementalBase {
 
     fn has_rounds(&self) -> bool {
         let state = lock(&self.state);
-        state.common.or(state.sent).is_some()
+        state.common_round.or(state.sent_round).is_some()
     }
 }
 
-/// Returns whether the bases pin too much space. After a restart no base knows its rounds, so the loss of free space
-/// counts from the first check.
+/// Returns whether the bases pin too much space. After a restart, the free space at the creation of the existing rounds
+/// is unknown, so the free space at the first check is used in its place.
 fn need_eviction(bases: &[Arc<IncrementalBase>], space: FileSystemSpace) -> bool {
-    let are_known = bases.iter().any(|base| base.has_rounds());
-    bases.iter().filter(|base| base.has_rounds() || !are_known).any(|base| {
+    let any_base_has_rounds = bases.iter().any(|base| base.has_rounds());
+    bases.iter().filter(|base| base.has_rounds() || !any_base_has_rounds).any(|base| {
         let initial_free = *lock(&base.state).free_bytes.get_or_insert(space.free_bytes);
         space.is_nearly_full() && space.free_bytes <= initial_free / 2
     })
@@ -188,12 +189,12 @@ fn need_eviction(bases: &[Arc<IncrementalBase>], space: FileSystemSpace) -> bool
 /// Filters `rounds` down to the rounds that no base needs or may need.
 fn retain_unneeded(rounds: &mut Vec<u64>, bases: &[Arc<IncrementalBase>]) {
     if bases.iter().any(|base| lock(&base.state).awaits_listing) {
-        let first = bases.iter().filter_map(|base| lock(&base.state).first).min();
+        let first = bases.iter().filter_map(|base| lock(&base.state).first_round).min();
         rounds.retain(|round| first.is_some_and(|first| *round >= first));
     }
     for base in bases {
         let state = lock(&base.state);
-        rounds.retain(|round| ![state.common, state.sent].contains(&Some(*round)));
+        rounds.retain(|round| ![state.common_round, state.sent_round].contains(&Some(*round)));
     }
 }
 
@@ -211,7 +212,7 @@ impl Primaries {
                 }
                 _ = tick.tick() => {
                     let sizes = self.volumes.desired.borrow().sizes.clone();
-                    let primaries = sizes.iter().filter_map(|part| required_copy(&part.copy).ok());
+                    let primaries = sizes.iter().filter_map(|part| decode_required_copy(&part.copy).ok());
                     let mut copies: Vec<PathBuf> = lock(&self.bases.0).keys().cloned().collect();
                     copies.extend(primaries.map(|copy_dir| self.volumes.node.dirs.copy_dir(&copy_dir)));
                     for copy_dir in copies {
@@ -236,7 +237,7 @@ impl Primaries {
         let owned = subvolumes.clone();
         let space = blocking(move || {
             let has_rounds =
-                owned.data().try_exists()? && !owned.list(SubvolumeKind::Round)?.is_empty();
+                owned.data_path().try_exists()? && !owned.list(SubvolumeKind::Round)?.is_empty();
             has_rounds.then(|| owned.space()).transpose()
         });
         let Some(space) = space.await? else { return Ok(()) };
@@ -253,27 +254,30 @@ impl Primaries {
         }
         // The space may still be held by rounds that are deleted but not yet reclaimed.
         let owned = subvolumes.clone();
-        let space = blocking(move || owned.reclaim().and_then(|()| owned.space())).await?;
+        let space = blocking(move || owned.reclaim_space().and_then(|()| owned.space())).await?;
         if !need_eviction(&bases, space) {
             return Ok(());
         }
         tracing::info!(copy = %subvolumes.copy_dir().display(), "volume is nearly full; its next round will be a full send");
         // If only the base of a long initial sync pins the space, only that base is evicted, so that the other copy
         // stays current.
-        let are_known = bases.iter().any(|base| base.has_rounds());
+        let any_base_has_rounds = bases.iter().any(|base| base.has_rounds());
         for base in &bases {
             lock(&base.state).awaits_listing = false;
-            if are_known && base.has_rounds() && !need_eviction(std::slice::from_ref(base), space) {
+            if any_base_has_rounds
+                && base.has_rounds()
+                && !need_eviction(std::slice::from_ref(base), space)
+            {
                 continue;
             }
             base.evicted_at.send_replace(Some(Instant::now()));
             let _guard = base.round_lock.lock().await;
             let mut state = lock(&base.state);
-            (state.common, state.sent) = (None, None);
+            (state.common_round, state.sent_round) = (None, None);
         }
         self.prune(subvolumes).await;
         let owned = subvolumes.clone();
-        blocking(move || owned.reclaim()).await
+        blocking(move || owned.reclaim_space()).await
     }
 
     /// Deletes the rounds that no base needs. A failed deletion is retried by the next call.
@@ -286,7 +290,7 @@ impl Primaries {
             retain_unneeded(&mut rounds, &self.bases.for_copy(subvolumes.copy_dir()));
             let owned = subvolumes.clone();
             blocking(move || {
-                if owned.data().try_exists()? {
+                if owned.data_path().try_exists()? {
                     rounds
                         .into_iter()
                         .try_for_each(|round| owned.delete(SubvolumeKind::Round, round))

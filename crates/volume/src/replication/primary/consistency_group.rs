@@ -12,8 +12,9 @@ use crate::storage::freeze;
 use crate::storage::subvolumes::{CopySubvolumes, SubvolumeKind};
 
 impl Primaries {
-    /// Returns the links that share a round with this link, ordered by ticket (work order id), and whether the group is
-    /// complete. The initial sync of a replica runs alone, so that the rest of its group stays current meanwhile.
+    /// Returns the links that share a round with this link, ordered by ticket (work order id). A replica in its initial
+    /// sync is returned alone, so that the rest of its group stays current meanwhile. The flag is false if such a
+    /// replica was separated from other links in this way.
     pub(super) fn consistency_group(
         &self,
         link: &Arc<ReplicationLink>,
@@ -21,7 +22,7 @@ impl Primaries {
         let node_id = link.peer().node_id;
         let mut links = self.all_links();
         links.retain(|other| other.peer().node_id == node_id);
-        let containers = self.volumes.attachments.containers();
+        let containers = self.volumes.attachments.copies_by_task();
         let mut partners_by_copy = BTreeMap::<_, BTreeSet<_>>::new();
         for (_, copies) in &containers {
             for copy in copies {
@@ -31,14 +32,14 @@ impl Primaries {
         for other in &links {
             // The group is remembered, because a container's last writes are replicated after it has exited.
             if let Some(partners) = partners_by_copy.get(&other.copy_dir) {
-                lock(&other.schedule).partners.clone_from(partners);
+                lock(&other.schedule).group_dirs.clone_from(partners);
             }
         }
         let mut dirs = BTreeSet::from([link.copy_dir.clone()]);
         loop {
             let previous_len = dirs.len();
             for other in &links {
-                let partners = &lock(&other.schedule).partners;
+                let partners = &lock(&other.schedule).group_dirs;
                 if !partners.is_disjoint(&dirs) {
                     dirs.extend(partners.iter().cloned());
                 }
@@ -50,7 +51,7 @@ impl Primaries {
         links.retain(|other| dirs.contains(&other.copy_dir));
         let is_synced = |member: &Arc<ReplicationLink>| {
             let status = lock(&member.status);
-            status.is_synced || status.confirmed.is_some()
+            status.has_initial_sync || status.confirmed.is_some()
         };
         if !is_synced(link) {
             return (vec![link.clone()], links.len() <= 1);
@@ -59,7 +60,11 @@ impl Primaries {
         (links, true)
     }
 
-    pub(super) async fn snapshot(&self, copies: &[CopySubvolumes], round: u64) -> io::Result<()> {
+    pub(super) async fn snapshot_group(
+        &self,
+        copies: &[CopySubvolumes],
+        round: u64,
+    ) -> io::Result<()> {
         let take_snapshot =
             move |copy: &CopySubvolumes| copy.snapshot(SubvolumeKind::Round, round).map(drop);
         freeze::snapshot(&self.volumes, copies, SubvolumeKind::Round, round, take_snapshot).await

@@ -34,7 +34,7 @@ impl Primaries {
     /// Stops the tasks of leased volumes and replicates their last changes, unless `abort` resolves first. Such tasks
     /// never start again in this process.
     pub async fn send_final_rounds(&self, abort: impl Future<Output = ()>) {
-        self.volumes.leases.release();
+        self.volumes.leases.begin_shutdown();
         let synced = Mutex::default();
         tokio::select! {
             biased;
@@ -44,7 +44,7 @@ impl Primaries {
             },
         }
         let synced = lock(&synced).clone();
-        *lock(&self.final_tickets) = Some(synced.clone());
+        *lock(&self.final_round_tickets) = Some(synced.clone());
         let is_recorded = |link: &Arc<ReplicationLink>| {
             let state = lock(&link.item).known.as_ref().map(|known| known.state());
             (state == Some(State::Current)) == synced.contains(&link.ticket)
@@ -57,7 +57,7 @@ impl Primaries {
     /// Returns whether the final rounds are over and this copy did not receive one.
     pub(super) fn missed_final_round(&self, link: &ReplicationLink) -> bool {
         let is_leased = lock(&link.item).leased;
-        let tickets = lock(&self.final_tickets);
+        let tickets = lock(&self.final_round_tickets);
         is_leased && tickets.as_ref().is_some_and(|tickets| !tickets.contains(&link.ticket))
     }
 
@@ -68,7 +68,8 @@ impl Primaries {
     /// Waits for the containers to exit, and runs the final rounds. Adds the ticket of each copy that has all changes
     /// to `synced`.
     async fn stop_and_replicate(&self, synced: &Mutex<BTreeSet<u64>>) {
-        // A worker that has just restarted knows its leases from their files, but not yet their copies.
+        // A worker that has just restarted has loaded its lease files, but has no replication links until a manager
+        // sends work orders. Wait until there is a link for each lease.
         if !wait_for_manager(|| self.volumes.leases.armed_count() <= self.leased_links().len())
             .await
         {
@@ -80,13 +81,13 @@ impl Primaries {
 
         let mut groups = BTreeMap::new();
         for link in self.leased_links() {
-            let (group, is_complete) = self.consistency_group(&link);
+            let (group, is_whole_group) = self.consistency_group(&link);
             let tickets: Vec<u64> = group.iter().map(|member| member.ticket).collect();
-            groups.insert(tickets, (group, is_complete));
+            groups.insert(tickets, (group, is_whole_group));
         }
-        let rounds = groups.iter().map(|(tickets, (group, is_complete))| async move {
+        let rounds = groups.iter().map(|(tickets, (group, is_whole_group))| async move {
             let volumes: Vec<&str> = group.iter().map(|link| link.from.volume.as_str()).collect();
-            match self.final_round(group, *is_complete).await {
+            match self.final_round(group, *is_whole_group).await {
                 Ok(()) => {
                     tracing::info!(?volumes, "the second copy has all changes");
                     lock(synced).extend(tickets);
@@ -109,7 +110,7 @@ impl Primaries {
     async fn final_round(
         &self,
         group: &[Arc<ReplicationLink>],
-        is_complete: bool,
+        is_whole_group: bool,
     ) -> io::Result<()> {
         let is_detached =
             tokio::task::unconstrained(self.wait_detached(group)).now_or_never().is_some();
@@ -117,10 +118,10 @@ impl Primaries {
             return Err(io::Error::other("its task did not stop"));
         }
         // An initial sync can take hours, and the copy cannot take over before it is complete.
-        if !group.iter().all(|member| lock(&member.status).is_synced) {
+        if !group.iter().all(|member| lock(&member.status).has_initial_sync) {
             return Err(io::Error::other("its initial sync is not complete"));
         }
-        let round = with_retries(|| self.replicate(group, is_complete, true));
+        let round = with_retries(|| self.replicate(group, is_whole_group, true));
         timeout(ROUND_TIMEOUT, round).await?.map(drop)
     }
 }

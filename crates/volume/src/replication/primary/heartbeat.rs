@@ -56,7 +56,8 @@ impl Primaries {
         }
     }
 
-    /// Renews the lease up to the time that the secondaries of all leased copies have acknowledged.
+    /// Renews the lease, counting from the newest heartbeat that every secondary of this part with a lease has
+    /// acknowledged.
     ///
     /// While this node is disconnected from the managers, they may promote a replacement replica and order it to take
     /// over. Only the secondary that takes over stops responding to heartbeats, so the lease must expire when any one
@@ -80,6 +81,7 @@ impl Primaries {
             Some(reusable) => cached.insert(reusable),
             None => {
                 let mut connection = BufReader::new(self.dialer.connect(&peer).await?);
+                // `Questions` is the protocol's name for a heartbeat stream.
                 messages::write(&mut connection, &ReplicationRequest::Questions {}).await?;
                 cached.insert((peer, connection))
             }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::round::{OutgoingPart, RoundOptions};
 use super::{Primaries, RETRY_DELAY, ReplicationLink};
-use crate::orders::required_copy;
+use crate::orders::decode_required_copy;
 use crate::replication::protocol::PeerWorker;
 use crate::replication::protocol::messages::{self, ReplicationRequest};
 use crate::storage::file_systems::StorageFormat;
@@ -34,13 +34,15 @@ impl Primaries {
     pub async fn migrate(&self, item: &pb::SendPart) -> io::Result<()> {
         let part = OutgoingPart {
             ticket: item.ticket,
-            copy_dir: self.volumes.node.dirs.copy_dir(&required_copy(&item.from)?),
-            to: required_copy(&item.to)?,
+            copy_dir: self.volumes.node.dirs.copy_dir(&decode_required_copy(&item.from)?),
+            to: decode_required_copy(&item.to)?,
             size_bytes: item.size_bytes,
             link: None,
         };
         let pb::SendPart { node_id, address, mesh_port, .. } = item.clone();
         let peer = PeerWorker { node_id, address, mesh_port };
+        // `item.last` orders the final transfer after the task has stopped. `item.written` is false if no task has used
+        // the part.
         if item.last {
             self.volumes.attachments.wait_detached(&part.copy_dir).await;
         }
@@ -70,8 +72,8 @@ impl Primaries {
     async fn send_precopy_round(&self, peer: &PeerWorker, part: &OutgoingPart) -> io::Result<()> {
         match self.find_link(part).filter(|link| link.to == part.to) {
             Some(link) => {
-                let (group, is_complete) = self.consistency_group(&link);
-                self.replicate(&group, is_complete, false).await.map(drop)
+                let (group, is_whole_group) = self.consistency_group(&link);
+                self.replicate(&group, is_whole_group, false).await.map(drop)
             }
             None => {
                 let options = RoundOptions { is_move: true, urgent: false, round: None };
@@ -83,8 +85,8 @@ impl Primaries {
     async fn send_last_round(&self, peer: &PeerWorker, part: &OutgoingPart) -> io::Result<()> {
         let mut round = None;
         if let Some(link) = self.find_link(part) {
-            let (group, is_complete) = self.consistency_group(&link);
-            let replication = self.replicate(&group, is_complete, true);
+            let (group, is_whole_group) = self.consistency_group(&link);
+            let replication = self.replicate(&group, is_whole_group, true);
             // A failure is ignored, because another part of the group may have moved already.
             let replicated = if link.to == part.to {
                 Some(replication.await)

@@ -39,7 +39,7 @@ pub(super) struct OutgoingPart {
 }
 
 impl OutgoingPart {
-    fn confirmed(&self) -> Option<ConfirmedRound> {
+    fn confirmed_round(&self) -> Option<ConfirmedRound> {
         lock(&self.link.as_ref()?.status).confirmed.clone()
     }
 }
@@ -68,7 +68,7 @@ pub struct RoundResult {
 }
 
 impl RoundResult {
-    pub fn confirmed(&self, index: usize) -> ConfirmedRound {
+    pub fn confirmed_round(&self, index: usize) -> ConfirmedRound {
         let snapshots = self.snapshots.get(index).cloned().unwrap_or_default();
         ConfirmedRound { round: self.round, snapshots }
     }
@@ -172,12 +172,13 @@ impl Primaries {
         if options.round.is_none() {
             let copies: Vec<CopySubvolumes> =
                 parts.iter().map(|mounted| mounted.subvolumes.clone()).collect();
-            self.snapshot(&copies, round).await?;
+            self.snapshot_group(&copies, round).await?;
         }
         for (index, (part, remote_listing)) in parts.iter().zip(&remote).enumerate() {
             let mut parent = parents[index];
             for id in missing_snapshots(&part.listing, remote_listing, round) {
-                // The first stream reserves space for the later streams too.
+                // If the nodes have no round in common, the first stream is announced as a full send. The secondary
+                // then reserves space for all data, which covers the later streams too.
                 let is_full_stream =
                     parent == parents[index] && !matches!(parent, Some(SnapshotId::Round(_)));
                 let step = RoundStep::Take { part: index, name: id, whole: is_full_stream };
@@ -260,7 +261,7 @@ impl Primaries {
         };
         let transmit = async {
             tokio::try_join!(biased; produce, frames::encode(&mut pipe_reader, &mut writer))?;
-            messages::end_frames(writer).await
+            messages::write_end_marker(writer).await
         };
         tokio::try_join!(biased; messages::read_reply::<()>(reader), transmit).map(drop)
     }
@@ -268,10 +269,10 @@ impl Primaries {
 
 /// Returns the round that the secondary has of all parts, if no part has changed since.
 fn unchanged_round(parts: &[MountedPart<'_>]) -> Option<u64> {
-    let round = parts.first()?.outgoing.confirmed()?.round;
+    let round = parts.first()?.outgoing.confirmed_round()?.round;
     let is_unchanged = |MountedPart { outgoing, listing, .. }: &MountedPart<'_>| {
         let current = ConfirmedRound { round, snapshots: listing.snapshots.clone() };
-        outgoing.confirmed() == Some(current) && listing.unchanged_since.contains(&round)
+        outgoing.confirmed_round() == Some(current) && listing.unchanged_since.contains(&round)
     };
     parts.iter().all(is_unchanged).then_some(round)
 }

@@ -17,19 +17,20 @@ const REPORT_AFTER_FAILURES: u32 = 3;
 
 pub struct ReplicationStatus {
     pub max_loss_ms: u64,
-    /// The round that the secondary has confirmed as durable, under this ticket and to this process.
+    /// The round that the secondary has confirmed as durable. It is reset by a new ticket and by a restart of this
+    /// worker.
     pub confirmed: Option<ConfirmedRound>,
     /// The copy has been current under this ticket, so it holds a complete state of the part.
-    pub is_synced: bool,
+    pub has_initial_sync: bool,
     /// The copy has all writes up to this time.
     as_of: Option<PastInstant>,
     /// Set after a restart, until the secondary has reported the copy's age or has failed repeatedly.
-    is_unknown: bool,
+    is_age_unknown: bool,
     round_failures: FailureStreak,
     heartbeat_failures: FailureStreak,
     is_data_lost: bool,
     /// The final round failed, so the copy is late however recent it is.
-    is_outdated: bool,
+    missed_final_round: bool,
     /// When the primary's file system became read-only. Nothing was written since, so the lag does not grow.
     read_only_since: Option<Instant>,
 }
@@ -56,13 +57,13 @@ impl ReplicationStatus {
         Self {
             max_loss_ms: DEFAULT_MAX_LOSS_MS,
             confirmed: None,
-            is_synced,
+            has_initial_sync: is_synced,
             as_of: None,
-            is_unknown: is_synced,
+            is_age_unknown: is_synced,
             round_failures: FailureStreak::default(),
             heartbeat_failures: FailureStreak::default(),
             is_data_lost: false,
-            is_outdated: false,
+            missed_final_round: false,
             read_only_since: None,
         }
     }
@@ -75,7 +76,7 @@ impl ReplicationStatus {
     /// Records a successful round. `as_of` is `None` if the round is not consistent with the rest of the copy's group.
     pub fn record_round(&mut self, confirmed: ConfirmedRound, as_of: Option<PastInstant>) {
         (self.confirmed, self.as_of) = (Some(confirmed), as_of);
-        (self.round_failures, self.is_unknown, self.is_data_lost) =
+        (self.round_failures, self.is_age_unknown, self.is_data_lost) =
             (FailureStreak::default(), false, false);
     }
 
@@ -83,11 +84,11 @@ impl ReplicationStatus {
     pub fn record_round_failure(&mut self, error: String, is_data_lost: bool) {
         self.round_failures.add(error);
         self.is_data_lost = is_data_lost;
-        self.is_unknown &= self.round_failures.reportable_error().is_none();
+        self.is_age_unknown &= self.round_failures.reportable_error().is_none();
     }
 
-    pub fn mark_outdated(&mut self) {
-        self.is_outdated = true;
+    pub fn mark_final_round_missed(&mut self) {
+        self.missed_final_round = true;
     }
 
     pub fn record_disk_state(&mut self, is_read_only: bool) {
@@ -115,19 +116,19 @@ impl ReplicationStatus {
         let Some(remote_round) = response.round.filter(|_| sent_round == self.round()) else {
             return false;
         };
-        if self.is_unknown {
-            (self.as_of, self.is_unknown) = (response.age_ms.map(PastInstant::ago), false);
+        if self.is_age_unknown {
+            (self.as_of, self.is_age_unknown) = (response.age_ms.map(PastInstant::ago), false);
         }
         let has_lost = sent_round.is_some_and(|sent_round| remote_round < sent_round);
         if has_lost || remote_round == 0 {
-            (self.confirmed, self.as_of, self.is_synced) = (None, None, false);
+            (self.confirmed, self.as_of, self.has_initial_sync) = (None, None, false);
         }
         has_lost
     }
 
     pub fn record_heartbeat_failure(&mut self, error: String) {
         self.heartbeat_failures.add(error);
-        self.is_unknown &= self.heartbeat_failures.reportable_error().is_none();
+        self.is_age_unknown &= self.heartbeat_failures.reportable_error().is_none();
     }
 
     /// Records a panic in one of the copy's loops. It is reported at once, and until the secondary next responds.
@@ -141,22 +142,22 @@ impl ReplicationStatus {
 
     /// Returns whether the copy may lag by more than `max-loss`, or `None` if that is not known yet.
     pub fn is_late(&self) -> Option<bool> {
-        if self.is_outdated {
+        if self.missed_final_round {
             return Some(true);
         }
-        (!self.is_unknown).then(|| self.age_ms().is_none_or(|age_ms| age_ms > self.max_loss_ms))
+        (!self.is_age_unknown).then(|| self.age_ms().is_none_or(|age_ms| age_ms > self.max_loss_ms))
     }
 
-    /// Returns the status for the managers, or `None` if their view should stay unchanged. `is_enforced` means that the
-    /// lease is armed or not required.
-    pub fn report(&mut self, ticket: u64, is_enforced: bool) -> Option<pb::ShippedPart> {
-        let state = match (self.is_late()?, is_enforced, self.is_synced) {
+    /// Returns the status for the managers, or `None` if their view should stay unchanged. `is_lease_ready` means that
+    /// the lease is in force, or that the copy needs none.
+    pub fn report(&mut self, ticket: u64, is_lease_ready: bool) -> Option<pb::ShippedPart> {
+        let state = match (self.is_late()?, is_lease_ready, self.has_initial_sync) {
             (false, true, _) => State::Current,
             (_, _, false) => State::Filling,
             (true, _, true) => State::Late,
             (false, false, true) => return None,
         };
-        self.is_synced |= state == State::Current;
+        self.has_initial_sync |= state == State::Current;
         let error = match self.read_only_since {
             Some(_) => Some("the file system of its home has I/O errors, and takes no more writes"),
             None => self
@@ -169,7 +170,8 @@ impl ReplicationStatus {
             state: state.into(),
             age_ms: self.age_ms().filter(|_| state == State::Late).unwrap_or(0),
             trouble: error.unwrap_or_default().to_owned(),
-            home_failed: self.read_only_since.is_some() || self.is_data_lost && self.is_synced,
+            home_failed: self.read_only_since.is_some()
+                || self.is_data_lost && self.has_initial_sync,
         })
     }
 }

@@ -1,8 +1,9 @@
 //! The production [`SnapshotTransport`], which runs `btrfs send` and `btrfs receive`.
 //!
-//! A stream identifies its snapshot and its parent by their original UUIDs: the received UUID if there is one,
-//! otherwise the subvolume's own. The receiver searches for the parent under both. An incremental stream can therefore
-//! also go back to the node that created the parent. The original UUID is the identity in a [`SnapshotListing`].
+//! A send stream identifies its snapshot and the snapshot's parent by their *original UUID*: the received UUID for a
+//! subvolume that came from another node, and otherwise the subvolume's own UUID. The receiver compares the parent with
+//! both UUIDs of each local subvolume, so an incremental stream can also go back to the node that created the parent.
+//! [`SnapshotListing`] uses the original UUID as a snapshot's identity.
 
 use std::fs::File;
 use std::io;
@@ -67,7 +68,7 @@ impl SnapshotTransport for BtrfsTransport {
         exited.and(fed.map(drop))
     }
 
-    async fn has_failed(&self, copy_dir: &Path) -> bool {
+    async fn has_disk_failed(&self, copy_dir: &Path) -> bool {
         let copy_dir = copy_dir.to_owned();
         let flags = blocking(move || Ok(statvfs(&copy_dir)?.flags())).await;
         flags.is_ok_and(|flags| flags.contains(FsFlags::ST_RDONLY))
@@ -89,7 +90,7 @@ impl SnapshotTransport for BtrfsTransport {
             let _lock = Flock::lock(volume, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
             nix::unistd::syncfs(File::open(&copy_dir)?)?;
             let file = File::options().read(true).write(true).open(&image)?;
-            if btrfs::size(&file)?.is_some_and(|actual| actual <= size_bytes) {
+            if btrfs::file_system_size(&file)?.is_some_and(|actual| actual <= size_bytes) {
                 file.set_len(size_bytes)
             } else {
                 Err(io::Error::other("its file system has grown again"))
@@ -211,7 +212,7 @@ mod tests {
     async fn receiver_cannot_open_devices_and_rejects_invalid_streams() {
         let fixture = VolumeFixture::new();
         let subvolumes = fixture.btrfs_copy(1);
-        let null = subvolumes.data().join("null");
+        let null = subvolumes.data_path().join("null");
         mknod(&null, SFlag::S_IFCHR, Mode::S_IRWXU, makedev(1, 3)).expect("created");
         let mut read = Command::new("cat");
         read.arg(&null).stderr(Stdio::piped());
@@ -219,7 +220,7 @@ mod tests {
         wait_for_success(read).await.expect_err("the receiver cannot open the device");
         File::open(null).expect("tasks can open the device");
 
-        let refused = BtrfsTransport.receive(&subvolumes.data(), &mut &[7; 100][..]).await;
+        let refused = BtrfsTransport.receive(&subvolumes.data_path(), &mut &[7; 100][..]).await;
         let error = refused.expect_err("the stream is invalid");
         assert!(is_btrfs_error(&error) && error.to_string().starts_with("btrfs: "), "{error}");
     }
@@ -228,9 +229,9 @@ mod tests {
     async fn read_only_file_system_counts_as_failed() {
         let (fixture, none) = (VolumeFixture::new(), None::<&str>);
         let subvolumes = fixture.btrfs_copy(1);
-        assert!(!BtrfsTransport.has_failed(subvolumes.copy_dir()).await);
+        assert!(!BtrfsTransport.has_disk_failed(subvolumes.copy_dir()).await);
         let flags = MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
         mount(none, subvolumes.copy_dir(), none, flags, none).expect("remounted");
-        assert!(BtrfsTransport.has_failed(subvolumes.copy_dir()).await);
+        assert!(BtrfsTransport.has_disk_failed(subvolumes.copy_dir()).await);
     }
 }

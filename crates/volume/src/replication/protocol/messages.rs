@@ -2,8 +2,8 @@
 //! one replicated snapshot, a *part* is one instance of a volume, and a *ticket* is a work order's id.
 //!
 //! The sender starts with a [`ReplicationRequest`], and each of its messages gets a [`PeerReply`]. The receiver sends
-//! empty lines as keepalives while it works, so an idle connection is dead, however long a step takes. Later releases
-//! may add fields.
+//! empty lines as keepalives while it works, so the sender can treat an idle connection as dead even during a long
+//! step. Later releases may add fields.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::legacy::decode_refusal;
+use super::legacy::decode_error_reply;
 use super::{DynReader, DynWriter, SnapshotId};
 
 /// Interval between the receiver's keepalives.
@@ -49,7 +49,7 @@ pub struct HeartbeatRequest {
     /// The last confirmed round. It contains all writes that are older than `age_ms`.
     pub round: Option<u64>,
     pub age_ms: Option<u64>,
-    /// Whether the copy is late, or `None` if the primary does not know yet.
+    /// Whether the copy lags by more than `max-loss`, or `None` if the primary does not know yet.
     pub late: Option<bool>,
 }
 
@@ -114,7 +114,7 @@ pub async fn read_reply<T: DeserializeOwned>(from: &mut DynBufReader<'_>) -> io:
         let line =
             line.ok_or_else(|| io::Error::other("the worker of the other node went away"))?;
         if line != b"\n" {
-            return parse::<PeerReply<T>>(&line)?.map_err(|message| decode_refusal(&message));
+            return parse::<PeerReply<T>>(&line)?.map_err(|message| decode_error_reply(&message));
         }
     }
 }
@@ -141,7 +141,7 @@ fn parse<T: DeserializeOwned>(line: &[u8]) -> io::Result<T> {
 
 /// Writes the end marker. Only this marker distinguishes a complete stream from a truncated one, because `btrfs
 /// receive` accepts end of file as the end of the stream.
-pub async fn end_frames(to: &mut DynWriter<'_>) -> io::Result<()> {
+pub async fn write_end_marker(to: &mut DynWriter<'_>) -> io::Result<()> {
     to.write_u32(0).await?;
     to.flush().await
 }

@@ -80,7 +80,7 @@ impl SnapshotTransport for SimulatedTransport {
         fs::write(snapshot.join(READ_ONLY_MARKER), "")
     }
 
-    async fn has_failed(&self, copy_dir: &Path) -> bool {
+    async fn has_disk_failed(&self, copy_dir: &Path) -> bool {
         copy_dir.join(FAILED_MARKER).exists()
     }
 }

@@ -66,7 +66,11 @@ impl Secondaries {
         writer: &mut DynWriter<'_>,
     ) -> io::Result<()> {
         let find_all = |work: &pb::VolumeWork| -> io::Result<Vec<AnnouncedPart>> {
-            offer.parts.iter().map(|part| find_announced(work, sender, offer.moves, part)).collect()
+            offer
+                .parts
+                .iter()
+                .map(|part| find_order_for_part(work, sender, offer.moves, part))
+                .collect()
         };
         let announced = self.wait_for_order(find_all).await?;
         let is_duplicate = |(index, part): (usize, &OfferedPart)| {
@@ -77,17 +81,18 @@ impl Secondaries {
         }
         let dirs = offer.parts.iter().map(|part| self.volumes.node.dirs.copy_dir(&part.to));
         let secondaries: Vec<Arc<Secondary>> = dirs.map(|dir| self.get_or_create(&dir)).collect();
-        let replaced = select_all(secondaries.iter().map(|secondary| {
-            secondary.offers.send_modify(|count| *count += 1);
-            let mut offers = secondary.offers.subscribe();
+        let superseded = select_all(secondaries.iter().map(|secondary| {
+            secondary.offer_count.send_modify(|count| *count += 1);
+            let mut offers = secondary.offer_count.subscribe();
             Box::pin(async move { offers.changed().await })
         }));
         let mut desired = self.volumes.desired.subscribe();
-        let withdrawn = async { drop(desired.wait_for(|work| find_all(work).is_err()).await) };
+        let order_cancelled =
+            async { drop(desired.wait_for(|work| find_all(work).is_err()).await) };
         tokio::select! {
             biased;
-            () = withdrawn => Err(io::Error::other("the managers no longer want this data here")),
-            _ = replaced => Err(io::Error::other("a later round has begun")),
+            () = order_cancelled => Err(io::Error::other("the managers no longer want this data here")),
+            _ = superseded => Err(io::Error::other("a later round has begun")),
             result = self.receive_round(offer, secondaries.iter().cloned().zip(announced).collect(), reader, writer) => result,
         }
     }
@@ -143,7 +148,7 @@ impl Secondaries {
         offered: &OfferedPart,
     ) -> io::Result<(ReplicaStore, SnapshotListing)> {
         let store = self.lock_store(secondary).await;
-        self.open(secondary, &store, announced.size_bytes, announced.hold.as_ref()).await?;
+        self.open_copy(secondary, &store, announced.size_bytes, announced.hold.as_ref()).await?;
         let mut listing = self.transport.list(store.copy_dir()).await?;
         let is_kept =
             |number: &u64, identity: &String| offered.snapshots.get(number) == Some(identity);
@@ -152,14 +157,14 @@ impl Secondaries {
         let obsolete: Vec<u64> = obsolete.map(|(number, _)| *number).collect();
         listing.snapshots.retain(|number, identity| is_kept(number, identity));
         let delete_obsolete = move |store: &ReplicaStore| {
-            if store.subvolumes.data().try_exists()? {
+            if store.subvolumes.data_path().try_exists()? {
                 return Err(io::Error::other("that copy is in use as the part itself"));
             }
             obsolete
                 .iter()
                 .try_for_each(|number| store.subvolumes.delete(SubvolumeKind::PreUpdate, *number))
         };
-        store.run(delete_obsolete).await?;
+        store.run_blocking(delete_obsolete).await?;
         Ok((store, listing))
     }
 
@@ -193,10 +198,10 @@ impl Secondaries {
             }
             store.reserve_space(full_send_bytes, size_bytes)
         };
-        store.run(reserve_space).await?;
+        store.run_blocking(reserve_space).await?;
         let (mut pipe_writer, mut pipe_reader) = tokio::io::duplex(MAX_FRAME_BYTES);
         let decode = async move { messages::decode_frames(reader, &mut pipe_writer).await };
-        let incoming = store.incoming();
+        let incoming = store.incoming_dir();
         tokio::try_join!(biased; decode, self.transport.receive(&incoming, &mut pipe_reader))?;
         let finish = move |store: &ReplicaStore| {
             if !store.has_snapshot(id)? {
@@ -210,7 +215,7 @@ impl Secondaries {
             }
             Ok(())
         };
-        store.run(finish).await
+        store.run_blocking(finish).await
     }
 
     /// Commits the round in all parts. Every snapshot is durable before the first one is published, which
@@ -247,7 +252,7 @@ impl Secondaries {
     }
 }
 
-fn find_announced(
+fn find_order_for_part(
     work: &pb::VolumeWork,
     sender: Option<&str>,
     is_move: bool,

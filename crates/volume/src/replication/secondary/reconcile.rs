@@ -15,7 +15,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::store::{ReplicaStore, SavedStatus};
 use super::{Secondaries, Secondary};
-use crate::orders::required_copy;
+use crate::orders::decode_required_copy;
 use crate::replication::protocol::PastInstant;
 use crate::storage::image_files;
 use crate::storage::mount_refs::MountRef;
@@ -51,7 +51,7 @@ impl Secondaries {
                 self.maintain(item, secondary),
                 self.run_persist_loop(secondary)
             )),
-            _ => drop(tokio::join!(fetch, self.take_over(item, secondary))),
+            _ => drop(tokio::join!(fetch, self.prepare_takeover(item, secondary))),
         }
     }
 
@@ -65,7 +65,7 @@ impl Secondaries {
     }
 
     /// Mounts the copy, creates it if it is missing, and completes an interrupted commit.
-    pub(super) async fn open(
+    pub(super) async fn open_copy(
         &self,
         secondary: &Secondary,
         store: &ReplicaStore,
@@ -75,15 +75,15 @@ impl Secondaries {
         if let Some(hold) = hold {
             self.reuse_earlier_copy(store, hold).await?;
         }
-        if self.transport.has_failed(store.copy_dir()).await {
+        if self.transport.has_disk_failed(store.copy_dir()).await {
             // Remounting may make a failed file system writable again.
-            store.run(|store| store.file_systems.unmount(store.copy_dir())).await?;
+            store.run_blocking(|store| store.file_systems.unmount(store.copy_dir())).await?;
         }
-        store.run(move |store| store.mount(size_bytes)).await?;
+        store.run_blocking(move |store| store.mount(size_bytes)).await?;
         let others = self.sibling_copies(hold, store);
         let recover = move |store: &ReplicaStore| {
             let has_incoming =
-                store.incoming().read_dir().is_ok_and(|mut entries| entries.next().is_some());
+                store.incoming_dir().read_dir().is_ok_and(|mut entries| entries.next().is_some());
             let mut mounted = Vec::new();
             for (other, size_bytes) in others.iter().filter(|_| has_incoming) {
                 // The error is ignored, because a copy that cannot be mounted cannot take over either.
@@ -93,7 +93,7 @@ impl Secondaries {
             store.recover_commit(&mounted)?;
             Ok((store.subvolumes.newest_complete_round()?, SavedStatus::read(store.copy_dir())))
         };
-        let (round, saved) = store.run(recover).await?;
+        let (round, saved) = store.run_blocking(recover).await?;
         let mut state = lock(&secondary.state);
         (state.round, state.error) = (round.or(Some(0)), String::new());
         state.is_late.get_or_insert(saved.is_late);
@@ -116,7 +116,7 @@ impl Secondaries {
         let primary = hold.map(|hold| &hold.from_node_id);
         let others = work.hold.iter().filter(|other| Some(&other.from_node_id) == primary);
         let others = others.filter_map(|other| {
-            let dir = self.volumes.node.dirs.copy_dir(&required_copy(&other.copy).ok()?);
+            let dir = self.volumes.node.dirs.copy_dir(&decode_required_copy(&other.copy).ok()?);
             (dir != store.copy_dir())
                 .then(|| (self.volumes.mount_refs.acquire(dir, 0), other.size_bytes))
         });
@@ -129,7 +129,8 @@ impl Secondaries {
         store: &ReplicaStore,
         hold: &pb::HoldPart,
     ) -> io::Result<()> {
-        let copy = required_copy(&hold.copy)?;
+        let copy = decode_required_copy(&hold.copy)?;
+        // `continues` lists the epochs (generation numbers) of the earlier copies that may be reused.
         let mut epochs = hold.continues.clone();
         epochs.retain(|epoch| *epoch < copy.epoch);
         epochs.sort_unstable();
@@ -146,7 +147,7 @@ impl Secondaries {
             }
             Ok(None)
         };
-        let Some(earlier) = store.run(find).await? else { return Ok(()) };
+        let Some(earlier) = store.run_blocking(find).await? else { return Ok(()) };
         // A container that is being stopped may still write to the earlier copy.
         self.volumes.attachments.wait_detached(&earlier).await;
         let mount_ref = self.volumes.mount_refs.acquire(earlier, hold.ticket);
@@ -154,7 +155,7 @@ impl Secondaries {
             sleep(RETRY_DELAY / 10).await;
         }
         let set_aside = hold.set_aside;
-        store.run(move |store| store.adopt_earlier_copy(&mount_ref, set_aside)).await?;
+        store.run_blocking(move |store| store.adopt_earlier_copy(&mount_ref, set_aside)).await?;
         tracing::info!(volume = copy.volume, part = %copy.part, set_aside, "reusing an earlier copy as the second copy");
         Ok(())
     }
@@ -163,13 +164,13 @@ impl Secondaries {
         loop {
             let pass = async {
                 let store = self.lock_store(secondary).await;
-                self.open(secondary, &store, item.size_bytes, Some(item)).await?;
+                self.open_copy(secondary, &store, item.size_bytes, Some(item)).await?;
                 let (kept, removed) = (item.asides.clone(), item.removed_asides.clone());
                 let prune = move |store: &ReplicaStore| {
                     store.subvolumes.prune_asides(&kept, &removed)?;
                     store.subvolumes.space()
                 };
-                io::Result::Ok((store.run(prune).await?, store.mount_ref))
+                io::Result::Ok((store.run_blocking(prune).await?, store.mount_ref))
             };
             let (space, mount_ref) = match pass.await {
                 Ok(found) => found,
@@ -227,7 +228,7 @@ impl Secondaries {
         .await
     }
 
-    async fn take_over(&self, item: &pb::HoldPart, secondary: &Secondary) {
+    async fn prepare_takeover(&self, item: &pb::HoldPart, secondary: &Secondary) {
         // The primary may be down, so a panic can reach the managers only through this report.
         let check = || async {
             let checked = catch_panic(self.check_takeover(item, secondary)).await;
@@ -242,6 +243,8 @@ impl Secondaries {
         }
         // The primary's last status may have arrived just before the takeover order, and not be persisted yet.
         let _ = self.persist_status(secondary).await;
+        // Wait for the primary's lease to expire, unless the primary is known to have stopped. The mutant is a
+        // deliberate bug that only tests switch on.
         if checked.is_ok() && !item.home_has_stopped && !is(Mutant::TakeoverTooEarly) {
             // The takeover order has arrived, so no later heartbeat response can be sent.
             let last_response_at = lock(&secondary.state).last_response_at;
@@ -254,7 +257,7 @@ impl Secondaries {
             error: checked.err().map(|error| self.error_with_node(&error)).unwrap_or_default(),
         };
         tracing::info!(copy = %secondary.copy_dir.display(), late = ready.late, error = ready.error, "second copy finished waiting for its takeover");
-        lock(&self.volumes.replication.ready).insert(item.ticket, ready);
+        lock(&self.volumes.replication.takeover_results).insert(item.ticket, ready);
         self.volumes.report_pending.notify_one();
     }
 
@@ -262,10 +265,10 @@ impl Secondaries {
     async fn check_takeover(&self, item: &pb::HoldPart, secondary: &Secondary) -> io::Result<()> {
         let store = self.lock_store(secondary).await;
         self.reuse_earlier_copy(&store, item).await?;
-        if !store.run(ReplicaStore::exists).await? {
+        if !store.run_blocking(ReplicaStore::exists).await? {
             return Err(io::Error::other("the second copy is missing"));
         }
-        self.open(secondary, &store, item.size_bytes, Some(item)).await?;
+        self.open_copy(secondary, &store, item.size_bytes, Some(item)).await?;
         match lock(&secondary.state).round {
             Some(1..) => Ok(()),
             _ => Err(io::Error::other("the second copy is not whole")),

@@ -47,7 +47,7 @@ pub struct SavedStatus {
 impl ReplicaStore {
     /// Runs `work` on a blocking thread. The work finishes, and holds the lock until then, even if the caller is
     /// cancelled.
-    pub async fn run<T: Send + 'static>(
+    pub async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
@@ -68,8 +68,8 @@ impl ReplicaStore {
     }
 
     /// Renames an earlier copy to this copy's name. The earlier copy's writable data is first set aside (kept under the
-    /// number `set_aside`), or deleted if that is 0. Data under the new name is therefore never mistaken for a former
-    /// primary's data.
+    /// number `set_aside`), or deleted if that is 0. The renamed copy therefore has no writable data left from a former
+    /// primary, which could be mistaken for current data.
     pub fn adopt_earlier_copy(&self, earlier: &MountRef, set_aside: u64) -> io::Result<()> {
         let (dir, file_systems) = (earlier.copy_dir(), &*self.file_systems);
         // After I/O errors, the file system becomes writable only through a new mount.
@@ -88,33 +88,35 @@ impl ReplicaStore {
         File::open(dir.parent().unwrap_or(dir))?.sync_all()
     }
 
-    pub fn incoming(&self) -> PathBuf {
+    pub fn incoming_dir(&self) -> PathBuf {
         self.copy_dir().join(INCOMING_DIR)
     }
 
     fn staged_path(&self, id: SnapshotId) -> PathBuf {
         let (SnapshotId::Round(number) | SnapshotId::Snapshot(number)) = id;
-        self.incoming().join(number.to_string())
+        self.incoming_dir().join(number.to_string())
     }
 
     /// Deletes everything in the staging directory. This runs before a snapshot is received.
     pub fn clear_incoming(&self) -> io::Result<()> {
-        for path in list_dir(&self.incoming())? {
+        for path in list_dir(&self.incoming_dir())? {
             // An untrusted stream may have left any kind of file.
             if path.symlink_metadata()?.is_dir() {
-                self.file_systems.delete(&path).or_else(|_| fs::remove_dir_all(&path))?
+                self.file_systems.delete_subvolume(&path).or_else(|_| fs::remove_dir_all(&path))?
             } else {
                 fs::remove_file(&path)?
             }
         }
-        fs::create_dir_all(self.incoming())
+        fs::create_dir_all(self.incoming_dir())
     }
 
     /// Completes a commit that was interrupted between the copies of one round. If one of the `others` has published
     /// the round, it was already durable in this copy too.
     pub fn recover_commit(&self, others: &[PathBuf]) -> io::Result<()> {
         let number = |path: &PathBuf| path.file_name()?.to_str()?.parse().ok();
-        for round in list_dir(&self.incoming())?.iter().filter_map(number).map(SnapshotId::Round) {
+        for round in
+            list_dir(&self.incoming_dir())?.iter().filter_map(number).map(SnapshotId::Round)
+        {
             let is_published_in = |other: &PathBuf| {
                 round.path(&CopySubvolumes::new(&self.file_systems, other)).exists()
             };
@@ -134,6 +136,7 @@ impl ReplicaStore {
     }
 
     pub fn sync(&self) -> io::Result<()> {
+        // This mutant is a deliberate bug that tests switch on, to prove that they detect a missing sync.
         if is(Mutant::AnswerBeforeSync) {
             return Ok(());
         }
@@ -167,7 +170,7 @@ impl ReplicaStore {
         if space.free_bytes >= needed.unwrap_or(space.size_bytes / 4) {
             return Ok(());
         }
-        self.subvolumes.reclaim()?;
+        self.subvolumes.reclaim_space()?;
         let is_used = |kind| self.subvolumes.list(kind).is_ok_and(|numbers| !numbers.is_empty());
         let has_aside = is_used(SubvolumeKind::SetAside);
         // Set-aside data occupies space that is free on the primary.

@@ -29,7 +29,7 @@ impl SnapshotTransport for FaultyTransport {
         SimulatedTransport.receive(dir, from).await
     }
 
-    async fn has_failed(&self, _: &Path) -> bool {
+    async fn has_disk_failed(&self, _: &Path) -> bool {
         assert!(!self.0.load(Ordering::Relaxed), "injected fault");
         false
     }
@@ -49,8 +49,8 @@ async fn replication_resumes_after_panic_on_primary() {
     let (ship, hold) = replication_orders(1, ("a", 1), ("b", 2));
     net.panics.store(true, Ordering::Relaxed);
     a.write(1, 1, "first");
-    a.ship(&[ship]);
-    b.hold(&[hold]);
+    a.set_primary_orders(&[ship]);
+    b.set_secondary_orders(&[hold]);
     a.wait_for_error(12, PANIC_ERROR).await;
     net.panics.store(false, Ordering::Relaxed);
     // The state `Current` requires both a round and a renewed lease.
@@ -72,13 +72,13 @@ async fn second_copy_reports_a_panic_and_recovers() {
         false,
     );
     let (ship, hold) = replication_orders(1, ("a", 1), ("b", 2));
-    b.hold(std::slice::from_ref(&hold));
+    b.set_secondary_orders(std::slice::from_ref(&hold));
     sleep(Duration::from_secs(1)).await;
     faulty.0.store(false, Ordering::Relaxed);
     // No round has arrived yet, so only a restarted reconciler can create the copy.
     wait_until(|| b.copy_dir(1, 2).exists().then_some(()).ok_or("no copy")).await;
     a.write(1, 1, "first");
-    a.ship(&[ship]);
+    a.set_primary_orders(&[ship]);
     a.wait_for_state(12, State::Current).await;
 
     faulty.0.store(true, Ordering::Relaxed);
@@ -88,7 +88,7 @@ async fn second_copy_reports_a_panic_and_recovers() {
             .ok_or("no report")
     })
     .await;
-    b.hold(&[pb::HoldPart { takeover: 7, ..hold }]);
+    b.set_secondary_orders(&[pb::HoldPart { takeover: 7, ..hold }]);
     assert!(b.wait_for_takeover().await.error.contains(PANIC_ERROR));
 }
 

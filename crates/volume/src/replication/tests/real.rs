@@ -31,14 +31,14 @@ impl TestCluster {
     /// Starts replication from `a` to `b` with a round every second, and waits until the copy is current.
     async fn replicate(&self) {
         let (ship, hold) = replication_orders(1, ("a", 1), ("b", 2));
-        self.a.ship(&[pb::ShipPart { max_loss_ms: 3_000, ..ship }]);
-        self.b.hold(&[hold]);
+        self.a.set_primary_orders(&[pb::ShipPart { max_loss_ms: 3_000, ..ship }]);
+        self.b.set_secondary_orders(&[hold]);
         self.a.wait_for_state(12, State::Current).await;
     }
 
     /// Returns the number of bytes sent since the last call.
     fn take_sent_bytes(&self) -> u64 {
-        self.a.net.bytes.swap(0, Ordering::Relaxed)
+        self.a.net.sent_bytes.swap(0, Ordering::Relaxed)
     }
 }
 
@@ -74,7 +74,7 @@ async fn increments_replicate_forward_and_back_after_takeover() {
     let (table, primary) = (a.open(1, 1).join("table"), a.subvolumes(1, 1));
     fill(&table, 20, 1);
     let history = DataHistory { replaced: "earlier".into(), ..DataHistory::default() };
-    primary.set_history(&primary.data(), &history).expect("recorded");
+    primary.set_history(&primary.data_path(), &history).expect("recorded");
     primary.snapshot(SubvolumeKind::PreUpdate, 1).expect("created");
     a.write(1, 1, "first");
     cluster.replicate().await;
@@ -102,20 +102,20 @@ async fn increments_replicate_forward_and_back_after_takeover() {
     assert_eq!(fs::read_to_string(pinned.join("file")).expect("read"), "first");
 
     // The old primary keeps writing for a while, and takes a snapshot with the same number as the new primary's.
-    a.ship(&[]);
-    b.hold(&[]);
+    a.set_primary_orders(&[]);
+    b.set_secondary_orders(&[]);
     a.write(1, 1, "cut off");
     primary.snapshot(SubvolumeKind::PreUpdate, 2).expect("created");
     b.write(1, 2, "new home");
     secondary.snapshot(SubvolumeKind::PreUpdate, 2).expect("created");
     let (ship, hold) = replication_orders(1, ("b", 2), ("a", 3));
-    a.hold(&[pb::HoldPart { continues: vec![1], set_aside: 4, ..hold }]);
-    b.ship(&[ship]);
+    a.set_secondary_orders(&[pb::HoldPart { continues: vec![1], set_aside: 4, ..hold }]);
+    b.set_primary_orders(&[ship]);
     b.wait_for_state(13, State::Current).await;
     assert!(cluster.take_sent_bytes() < 1 << 20);
     let read = |path: &str| fs::read_to_string(a.copy_dir(1, 3).join(path)).expect("read");
     assert_eq!([read("aside/4/file"), read("snapshots/2/file")], ["cut off", "new home"]);
-    assert!(have_same_content(&a.open(1, 3).join("table"), &secondary.data().join("table")));
+    assert!(have_same_content(&a.open(1, 3).join("table"), &secondary.data_path().join("table")));
 }
 
 #[tokio::test]
@@ -147,7 +147,7 @@ async fn every_write_counts_as_change_but_reads_do_not() {
         change();
         assert!(!is_unchanged().await, "{round}");
     }
-    cluster.fixture.file_systems.create(&data.join("inner")).expect("created");
+    cluster.fixture.file_systems.create_subvolume(&data.join("inner")).expect("created");
     let nested = BtrfsTransport.list(primary.copy_dir()).await.expect("listed").nested;
     assert_eq!(nested.as_deref(), Some("inner"));
 }
@@ -167,7 +167,7 @@ async fn move_transfers_snapshots_and_keeps_base_for_second_copy() {
     cluster.take_sent_bytes();
     a.write(1, 1, "last");
     a.replication.primaries.migrate(&pb::SendPart { last: true, ..send }).await.expect("copied");
-    a.ship(&[]);
+    a.set_primary_orders(&[]);
     assert_eq!(c.read(1, 3), "last");
     assert!(have_same_content(&c.copy_dir(1, 3).join("snapshots/3/table"), &data.join("table")));
     let device = c.open(1, 3).join("null");
@@ -175,8 +175,8 @@ async fn move_transfers_snapshots_and_keeps_base_for_second_copy() {
     fs::File::open(device).expect("devices are blocked only for the receiving process");
 
     let (ship, hold) = replication_orders(1, ("c", 3), ("b", 4));
-    b.hold(&[pb::HoldPart { continues: vec![2], ..hold }]);
-    c.ship(&[ship]);
+    b.set_secondary_orders(&[pb::HoldPart { continues: vec![2], ..hold }]);
+    c.set_primary_orders(&[ship]);
     c.wait_for_state(14, State::Current).await;
     assert!(cluster.take_sent_bytes() < 1 << 20);
 }
@@ -192,7 +192,7 @@ async fn interrupted_round_is_discarded() {
     fill(&a.open(1, 1).join("table"), 30, 1);
     cluster.take_sent_bytes();
     a.net.stalled.send_replace(false);
-    while a.net.bytes.load(Ordering::Relaxed) < 1 << 20 {
+    while a.net.sent_bytes.load(Ordering::Relaxed) < 1 << 20 {
         tokio::task::yield_now().await;
     }
     a.net.stalled.send_replace(true);
@@ -202,7 +202,7 @@ async fn interrupted_round_is_discarded() {
         image_files::list_dir(&incoming).expect("listed").pop().ok_or("a staged snapshot")
     })
     .await;
-    b.hold(&[pb::HoldPart { takeover: 7, home_has_stopped: true, ..hold }]);
+    b.set_secondary_orders(&[pb::HoldPart { takeover: 7, home_has_stopped: true, ..hold }]);
     assert_eq!(b.wait_for_takeover().await.error, "");
     assert_eq!((b.read(1, 2).as_str(), b.open(1, 2).join("table").exists()), ("first", false));
     assert_eq!(image_files::list_dir(&incoming).expect("listed").len(), 0);
@@ -221,7 +221,7 @@ async fn full_send_replaces_increment_that_never_fits() {
     fallocate(&file, hole, 0, 69 << 20).expect("punched");
     a.write(1, 1, "hollow");
     b.wait_for_replica(1, 2, "hollow").await;
-    a.ship(&[]);
+    a.set_primary_orders(&[]);
     assert!(have_same_content(&b.open(1, 2).join("table"), &table));
 }
 
@@ -252,15 +252,15 @@ async fn full_volume_evicts_base_and_secondary_grows_for_full_send() {
     a.net.stalled.send_replace(false);
     a.write(1, 1, "second");
     let (ship, hold) = replication_orders(1, ("a", 1), ("b", 2));
-    a.ship(&[ship]);
+    a.set_primary_orders(&[ship]);
     a.wait_for_state(12, State::Current).await;
     let length = || image_files::image_path(&b.copy_dir(1, 2)).metadata().expect("exists").len();
     assert!(length() > FORMAT.size_bytes);
-    b.hold(&[pb::HoldPart { size_bytes: 300 << 20, ..hold.clone() }]);
+    b.set_secondary_orders(&[pb::HoldPart { size_bytes: 300 << 20, ..hold.clone() }]);
     let space = || b.subvolumes(1, 2).space().expect("measured");
     wait_until(|| (space().size_bytes == 300 << 20).then_some(()).ok_or(space())).await;
-    b.subvolumes(1, 2).reclaim().expect("freed");
-    b.hold(&[hold]);
+    b.subvolumes(1, 2).reclaim_space().expect("freed");
+    b.set_secondary_orders(&[hold]);
     wait_until(|| (length() == btrfs::MIN_RESIZE_BYTES).then_some(()).ok_or(length())).await;
     assert!(have_same_content(&b.open(1, 2).join("table"), &table));
 }
@@ -279,9 +279,9 @@ async fn resync_from_common_snapshot_fits_at_first_attempt() {
         primary.delete(SubvolumeKind::Round, round).expect("deleted");
     }
     cluster.take_sent_bytes();
-    a.ship(&[replication_orders(1, ("a", 1), ("b", 2)).0]);
+    a.set_primary_orders(&[replication_orders(1, ("a", 1), ("b", 2)).0]);
     a.wait_for_state(12, State::Current).await;
     assert!((70 << 20..75 << 20).contains(&cluster.take_sent_bytes()), "the data is sent once");
-    a.ship(&[]);
+    a.set_primary_orders(&[]);
     assert!(have_same_content(&b.open(1, 2).join("table"), &table));
 }

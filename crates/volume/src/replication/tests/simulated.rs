@@ -27,11 +27,11 @@ async fn current_pair() -> ReplicatedPair {
     let [a, b] = ["a", "b"].map(|id| TestWorker::start(id, root.path(), &net, false));
     let (mut ship, hold) = replication_orders(1, ("a", 1), ("b", 2));
     a.write(1, 1, "first");
-    a.ship(&[ship.clone()]);
-    b.hold(std::slice::from_ref(&hold));
+    a.set_primary_orders(&[ship.clone()]);
+    b.set_secondary_orders(std::slice::from_ref(&hold));
     a.wait_for_state(12, State::Current).await;
     ship.known = a.volumes.report().expect("a report is pending").shipped.pop();
-    a.ship(&[ship.clone()]);
+    a.set_primary_orders(&[ship.clone()]);
     ReplicatedPair { a, b, ship, hold, root }
 }
 
@@ -43,18 +43,18 @@ fn with_takeover(hold: &pb::HoldPart) -> pb::HoldPart {
 async fn writes_are_replicated_and_idle_part_sends_only_heartbeats() {
     let ReplicatedPair { a, b, root: _root, .. } = current_pair().await;
     assert_eq!((b.read_replica(1, 2).as_deref(), a.volumes.report()), (Some("first"), None));
-    assert!(a.volumes.leases.is_armed(&required_copy(&pb_copy(1, 1)).expect("a copy")));
+    assert!(a.volumes.leases.is_armed(&decode_required_copy(&pb_copy(1, 1)).expect("a copy")));
     a.write(1, 1, "second");
     sleep(Duration::from_secs(11)).await;
     assert_eq!(b.read_replica(1, 2).as_deref(), Some("second"));
 
     let (rounds, bytes) =
-        (a.subvolumes(1, 1).list(SubvolumeKind::Round), a.net.bytes.load(Ordering::Relaxed));
+        (a.subvolumes(1, 1).list(SubvolumeKind::Round), a.net.sent_bytes.load(Ordering::Relaxed));
     sleep(Duration::from_secs(120)).await;
     assert_eq!(b.subvolumes(1, 2).list(SubvolumeKind::Round).ok(), rounds.ok());
-    assert!(a.net.bytes.load(Ordering::Relaxed) - bytes < 120 * 50);
+    assert!(a.net.sent_bytes.load(Ordering::Relaxed) - bytes < 120 * 50);
     assert_eq!(a.volumes.report(), None);
-    assert!(b.volumes.replication.age_ms(&b.copy_dir(1, 2)).is_some_and(|age_ms| age_ms < 15_000));
+    assert!(b.volumes.replication.lag_ms(&b.copy_dir(1, 2)).is_some_and(|age_ms| age_ms < 15_000));
 }
 
 #[tokio::test(start_paused = true)]
@@ -97,7 +97,7 @@ async fn restarted_worker_waits_for_orders_before_final_round() {
     a.write(1, 1, "acknowledged");
     let manager = async {
         sleep(Duration::from_secs(3)).await;
-        a.ship(&[ship]);
+        a.set_primary_orders(&[ship]);
     };
     let stop = async {
         a.replication.send_final_rounds(pending()).await;
@@ -111,7 +111,7 @@ async fn takeover_stops_heartbeat_responses_and_waits_for_lease() {
     let ReplicatedPair { a, b, hold, root: _root, .. } = current_pair().await;
     sleep(LEASE * 2).await;
     let started = Instant::now();
-    b.hold(&[with_takeover(&hold)]);
+    b.set_secondary_orders(&[with_takeover(&hold)]);
     a.write(1, 1, "too late");
     a.wait_for_error(12, "takes over").await;
     assert_eq!(
@@ -132,13 +132,16 @@ async fn gets_lease(is_replacement_leased: bool, responding: &[&str]) -> bool {
         (replication_orders(1, ("a", 1), ("b", 2)), replication_orders(1, ("a", 1), ("c", 3)));
     for (worker, hold) in [(&b, second.1), (&c, replacement.1)] {
         let responds = responding.contains(&worker.volumes.node.id.as_str());
-        worker.hold(&[if responds { hold } else { with_takeover(&hold) }]);
+        worker.set_secondary_orders(&[if responds { hold } else { with_takeover(&hold) }]);
     }
     a.write(1, 1, "first");
-    a.ship(&[second.0, pb::ShipPart { leased: is_replacement_leased, ..replacement.0 }]);
+    a.set_primary_orders(&[
+        second.0,
+        pb::ShipPart { leased: is_replacement_leased, ..replacement.0 },
+    ]);
     sleep(LEASE).await;
     [&a, &b, &c].into_iter().for_each(TestWorker::stop);
-    a.volumes.leases.is_armed(&required_copy(&pb_copy(1, 1)).expect("a copy"))
+    a.volumes.leases.is_armed(&decode_required_copy(&pb_copy(1, 1)).expect("a copy"))
 }
 
 #[tokio::test(start_paused = true)]
@@ -162,7 +165,7 @@ async fn restarted_secondary_waits_full_lease_and_stays_late() {
     let b = b.restart();
     a.wait_for_error(12, "have not told it").await;
     let started = Instant::now();
-    b.hold(&[with_takeover(&hold)]);
+    b.set_secondary_orders(&[with_takeover(&hold)]);
     assert!(b.wait_for_takeover().await.late && started.elapsed() >= LEASE);
 }
 
@@ -170,14 +173,14 @@ async fn restarted_secondary_waits_full_lease_and_stays_late() {
 async fn restart_of_either_worker_keeps_copy_current() {
     let ReplicatedPair { a, b, ship, hold, root: _root } = current_pair().await;
     let a = a.restart();
-    a.ship(&[ship]);
+    a.set_primary_orders(&[ship]);
     for _ in 0..100 {
         sleep(Duration::from_millis(100)).await;
         assert_eq!(a.volumes.report(), None);
     }
     a.stop();
     let b = b.restart();
-    b.hold(&[pb::HoldPart { home_has_stopped: true, ..with_takeover(&hold) }]);
+    b.set_secondary_orders(&[pb::HoldPart { home_has_stopped: true, ..with_takeover(&hold) }]);
     let started = Instant::now();
     assert!(!b.wait_for_takeover().await.late && started.elapsed() < Duration::from_secs(1));
 }
@@ -190,11 +193,11 @@ async fn unannounced_primary_ticket_or_epoch_is_rejected() {
         pb::HoldPart { ticket: 5, ..hold.clone() },
         pb::HoldPart { copy: pb_copy(1, 3), ..hold.clone() },
     ] {
-        b.hold(&[other]);
-        a.ship(&[]);
+        b.set_secondary_orders(&[other]);
+        a.set_primary_orders(&[]);
         sleep(Duration::from_secs(1)).await;
         a.write(1, 1, "refused");
-        a.ship(std::slice::from_ref(&ship));
+        a.set_primary_orders(std::slice::from_ref(&ship));
         a.wait_for_error(12, "have not told it").await;
         sleep(LEASE).await;
         assert_eq!((b.read_replica(1, 2).as_deref(), b.read_replica(1, 3)), (Some("first"), None));
@@ -222,9 +225,9 @@ async fn lost_second_copy_refuses_takeover_and_is_resynced() {
     let ReplicatedPair { a, b, hold, root: _root, .. } = current_pair().await;
     a.net.stalled.send_replace(true);
     fs::remove_dir_all(b.copy_dir(1, 2).parent().expect("a volume")).expect("removed");
-    b.hold(&[with_takeover(&hold)]);
+    b.set_secondary_orders(&[with_takeover(&hold)]);
     assert!(b.wait_for_takeover().await.error.contains("missing"));
-    b.hold(&[hold]);
+    b.set_secondary_orders(&[hold]);
     a.wait_for_state(12, State::Filling).await;
     a.net.stalled.send_replace(false);
     a.wait_for_state(12, State::Current).await;
@@ -237,8 +240,8 @@ async fn volumes_of_one_container_take_over_at_same_round() {
     let (other_ship, other_hold) = replication_orders(2, ("a", 1), ("b", 2));
     a.write(2, 1, "log");
     a.attach(1, &[1, 2], 1);
-    a.ship(&[ship, other_ship]);
-    b.hold(&[hold.clone(), other_hold.clone()]);
+    a.set_primary_orders(&[ship, other_ship]);
+    b.set_secondary_orders(&[hold.clone(), other_hold.clone()]);
     a.wait_for_state(22, State::Current).await;
     let newest = |volume| b.subvolumes(volume, 2).newest_complete_round().expect("listed");
     assert_eq!(newest(1), newest(2));
@@ -259,7 +262,7 @@ async fn volumes_of_one_container_take_over_at_same_round() {
         .expect("created");
     fs::rename(snapshot_path("shipped", round), snapshot_path("incoming", round)).expect("moved");
     let restarted = b.restart();
-    restarted.hold(&[with_takeover(&hold), with_takeover(&other_hold)]);
+    restarted.set_secondary_orders(&[with_takeover(&hold), with_takeover(&other_hold)]);
     wait_until(|| {
         restarted.volumes.report().filter(|report| report.ready.len() == 2).ok_or("both")
     })
@@ -272,8 +275,8 @@ async fn former_primary_waits_for_container_and_sets_data_aside() {
     let ReplicatedPair { a, b, root: _root, .. } = current_pair().await;
     a.attach(1, &[1], 1);
     let (ship, hold) = replication_orders(1, ("b", 2), ("a", 3));
-    a.hold(&[pb::HoldPart { continues: vec![1], set_aside: 4, ..hold.clone() }]);
-    b.ship(&[ship]);
+    a.set_secondary_orders(&[pb::HoldPart { continues: vec![1], set_aside: 4, ..hold.clone() }]);
+    b.set_primary_orders(&[ship]);
     b.write(1, 2, "new home");
     sleep(LEASE * 2).await;
     b.wait_for_state(13, State::Filling).await;
@@ -284,7 +287,7 @@ async fn former_primary_waits_for_container_and_sets_data_aside() {
     assert_eq!((aside.as_str(), a.read_replica(1, 3).as_deref()), ("last words", Some("new home")));
     assert!(!a.copy_dir(1, 1).exists());
 
-    a.hold(&[pb::HoldPart { removed_asides: vec![4], ..hold }]);
+    a.set_secondary_orders(&[pb::HoldPart { removed_asides: vec![4], ..hold }]);
     let aside = a.copy_dir(1, 3).join("aside/4");
     wait_until(|| (!aside.exists()).then_some(()).ok_or("the removed data is still there")).await;
 }

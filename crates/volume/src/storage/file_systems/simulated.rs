@@ -67,14 +67,14 @@ impl FileSystems for SimulatedFileSystems {
     }
 
     async fn copy_files(&self, from: &Path, to: &Path) -> Result<(), TransferError> {
-        let copied = self.delete(to).and_then(|()| {
+        let copied = self.delete_subvolume(to).and_then(|()| {
             fs::create_dir_all(to.parent().unwrap_or(to))?;
             self.snapshot(from, to, true)
         });
         Ok(copied?)
     }
 
-    fn create(&self, subvolume: &Path) -> io::Result<()> {
+    fn create_subvolume(&self, subvolume: &Path) -> io::Result<()> {
         fs::create_dir(subvolume)
     }
 
@@ -87,7 +87,7 @@ impl FileSystems for SimulatedFileSystems {
         }
     }
 
-    fn delete(&self, subvolume: &Path) -> io::Result<()> {
+    fn delete_subvolume(&self, subvolume: &Path) -> io::Result<()> {
         ignore_not_found(fs::remove_dir_all(subvolume))
     }
 

@@ -62,9 +62,9 @@ impl LoopDevice {
 
     /// Enables direct I/O, so that the volume's data is not cached a second time as pages of the image.
     ///
-    /// This is a separate step after attaching, because the kernel would otherwise raise the device's logical block
-    /// size to the disk's, and an ext4 with smaller blocks would no longer mount. As a separate step, the call fails
-    /// instead.
+    /// Direct I/O is enabled after attaching. If it were requested while attaching, the kernel would raise the device's
+    /// logical block size to the disk's, and an ext4 with smaller blocks would no longer mount. On an attached device,
+    /// the request only fails, and the device keeps using buffered I/O.
     fn use_direct_io(&self, image: &Path) -> io::Result<()> {
         // Pages may change while they are written directly, which breaks the checksums of btrfs and ZFS.
         if ![EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC].contains(&statfs(image)?.filesystem_type()) {
@@ -74,7 +74,7 @@ impl LoopDevice {
     }
 
     /// Returns whether the device is not mounted in any mount namespace.
-    pub fn is_free(&self) -> io::Result<bool> {
+    pub fn is_unused(&self) -> io::Result<bool> {
         let mut exclusive = OpenOptions::new();
         exclusive.read(true).custom_flags(libc::O_EXCL);
         match exclusive.open(&self.path) {
@@ -85,9 +85,9 @@ impl LoopDevice {
     }
 
     /// Waits briefly for recent users to release the device, and returns whether it is free.
-    pub fn wait_until_free(&self) -> io::Result<bool> {
+    pub fn wait_until_unused(&self) -> io::Result<bool> {
         let started = Instant::now();
-        while !self.is_free()? {
+        while !self.is_unused()? {
             if started.elapsed() > RELEASE_TIMEOUT {
                 return Ok(false);
             }

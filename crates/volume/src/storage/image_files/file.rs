@@ -36,7 +36,7 @@ pub fn read_superblock(image: &Path) -> io::Result<FileSystemInfo> {
     // ext4 is tested first: btrfs leaves this offset empty, whereas ext4 may have user data at the offset of the btrfs
     // magic number.
     if field(MAGIC.0)? & 0xFFFF != MAGIC.1
-        && let Some(size_bytes) = btrfs::size(&file)?
+        && let Some(size_bytes) = btrfs::file_system_size(&file)?
     {
         return Ok(FileSystemInfo { kind: FileSystemKind::Btrfs, size_bytes });
     }

@@ -21,16 +21,16 @@ use crate::transfer::rsync;
 
 pub struct ImageFiles {
     dirs: VolumeDirs,
-    before_btrfs: Box<dyn Fn() -> io::Result<()> + Send + Sync>,
+    before_btrfs_create: Box<dyn Fn() -> io::Result<()> + Send + Sync>,
 }
 
 impl ImageFiles {
-    /// `before_btrfs` runs before each btrfs image is created. If it fails, the image is not created.
+    /// The hook `before_btrfs_create` runs before each btrfs image is created. If it fails, the image is not created.
     pub fn new(
         dirs: VolumeDirs,
-        before_btrfs: impl Fn() -> io::Result<()> + Send + Sync + 'static,
+        before_btrfs_create: impl Fn() -> io::Result<()> + Send + Sync + 'static,
     ) -> Self {
-        Self { dirs, before_btrfs: Box::new(before_btrfs) }
+        Self { dirs, before_btrfs_create: Box::new(before_btrfs_create) }
     }
 
     fn mount_ext4(
@@ -48,7 +48,7 @@ impl ImageFiles {
                 return Ok(());
             }
         }
-        let is_free = if needs_resize { device.wait_until_free() } else { device.is_free() };
+        let is_free = if needs_resize { device.wait_until_unused() } else { device.is_unused() };
         if is_free? {
             device.fsck(needs_resize).map_err(|error| match error.kind() {
                 io::ErrorKind::InvalidData => {
@@ -60,7 +60,7 @@ impl ImageFiles {
                 tracing::warn!(%error, copy = %copy_dir.display(), "failed to grow a volume");
             }
         }
-        self.share_mounts();
+        self.enable_mount_propagation();
         // Discards would release the image's preallocated space.
         device.mount(copy_dir, "ext4", "nodiscard")
     }
@@ -73,9 +73,9 @@ impl ImageFiles {
         needs_resize: bool,
     ) -> io::Result<()> {
         if !is_mounted(copy_dir)? {
-            self.share_mounts();
+            self.enable_mount_propagation();
             device.mount(copy_dir, "btrfs", btrfs::MOUNT_OPTIONS).map_err(|error| {
-                if device.is_free().unwrap_or(false) && btrfs::is_damaged(device.path()) {
+                if device.is_unused().unwrap_or(false) && btrfs::is_damaged(device.path()) {
                     damaged_error(copy_dir, "btrfs check", "or restore a backup")
                 } else {
                     error
@@ -90,8 +90,8 @@ impl ImageFiles {
         Ok(())
     }
 
-    fn share_mounts(&self) {
-        if let Err(error) = make_shared(&self.dirs.parts()) {
+    fn enable_mount_propagation(&self) {
+        if let Err(error) = make_shared(&self.dirs.parts_dir()) {
             tracing::debug!(%error, "failed to make mounts shared; unmounted volumes may stay in use");
         }
     }
@@ -113,7 +113,7 @@ impl FileSystems for ImageFiles {
         let _lock = lock_parent(copy_dir)?;
         if !image.exists() {
             if format.btrfs {
-                (self.before_btrfs)()?;
+                (self.before_btrfs_create)()?;
             }
             file::create(&image, format)?;
         }
@@ -189,7 +189,7 @@ impl FileSystems for ImageFiles {
         checked.is_ok()
     }
 
-    fn create(&self, subvolume: &Path) -> io::Result<()> {
+    fn create_subvolume(&self, subvolume: &Path) -> io::Result<()> {
         btrfs::create(subvolume)
     }
 
@@ -197,7 +197,7 @@ impl FileSystems for ImageFiles {
         btrfs::snapshot(from, to, writable)
     }
 
-    fn delete(&self, subvolume: &Path) -> io::Result<()> {
+    fn delete_subvolume(&self, subvolume: &Path) -> io::Result<()> {
         btrfs::delete(subvolume)
     }
 
@@ -213,8 +213,8 @@ impl FileSystems for ImageFiles {
         btrfs::exclusive_bytes(subvolume)
     }
 
-    fn find_nested(&self, subvolume: &Path) -> io::Result<Option<String>> {
-        btrfs::find_nested(subvolume)
+    fn find_nested_subvolume(&self, subvolume: &Path) -> io::Result<Option<String>> {
+        btrfs::find_nested_subvolume(subvolume)
     }
 
     fn is_read_only(&self, subvolume: &Path) -> io::Result<bool> {

@@ -52,7 +52,7 @@ fn volume_grows_only_when_resize_is_safe() {
     ensure_size(&*fixture.file_systems, &fixture.mount_ref(0), 64 * MIB).expect("maintained");
     fixture.open(&new, 64 * MIB).expect("opened");
     let resized_online = !fixture.file_systems.is_resize_pending(old.copy_dir());
-    let measure = || measure(new.copy_dir(), 64 * MIB).expect("measured").expect("mounted");
+    let measure = || measure_usage(new.copy_dir(), 64 * MIB).expect("measured").expect("mounted");
     assert_eq!(measure().resize_blocker.is_none(), resized_online);
     fs::write(data.join("more"), vec![8; 3 << 20]).expect("written");
     // The container no longer has a mount reference, but its mount must still not be affected.
@@ -96,7 +96,7 @@ fn file_system_is_repaired_or_reported_before_mounting() {
         // A mount namespace that a parallel test has just created may still hold the device, which skips the check.
         let device = super::device::LoopDevice::attach(&fixture.image()).expect("attached");
         assert!(
-            (0..60).any(|_| device.wait_until_free().expect("checked")),
+            (0..60).any(|_| device.wait_until_unused().expect("checked")),
             "the device stays in use"
         );
         drop(device);
@@ -139,7 +139,8 @@ fn btrfs_is_detected_from_image_and_grows_online() {
     ensure_data_dir(&data).expect("created");
     assert_eq!(data.metadata().expect("exists").ino(), 256, "the root of a subvolume");
     fs::write(data.join("rows"), vec![7; 3 << 20]).expect("written");
-    let measure = |size| measure(mount_ref.copy_dir(), size).expect("measured").expect("mounted");
+    let measure =
+        |size| measure_usage(mount_ref.copy_dir(), size).expect("measured").expect("mounted");
     assert_eq!((measure(24 * MIB).size_bytes, measure(24 * MIB).resize_blocker), (128 * MIB, None));
     let mut container = spawn_container();
     ensure_size(&*fixture.file_systems, &fixture.mount_ref(0), 160 * MIB).expect("maintained");

@@ -18,19 +18,19 @@ fn second_copy_is_promoted_from_newest_complete_round() {
     let fixture = VolumeFixture::new();
     let subvolumes = fixture.btrfs_copy(1);
     for round in [9, 10] {
-        write(&subvolumes.data(), &format!("round {round}"));
+        write(&subvolumes.data_path(), &format!("round {round}"));
         subvolumes.snapshot(SubvolumeKind::Round, round).expect("created");
     }
     fixture
         .file_systems
-        .create(&subvolumes.path(SubvolumeKind::Round, 11))
+        .create_subvolume(&subvolumes.path(SubvolumeKind::Round, 11))
         .expect("an incomplete round is created");
-    write(&subvolumes.data(), "never sent");
+    write(&subvolumes.data_path(), "never sent");
     for _ in 0..2 {
         subvolumes.set_aside(3).expect("set aside");
     }
     fixture.file_systems.mount(&fixture.mount_ref(1), BTRFS).expect("maintained");
-    assert!(!subvolumes.data().exists());
+    assert!(!subvolumes.data_path().exists());
     let data = open(&fixture.file_systems, &fixture.mount_ref(1), BTRFS).expect("opened");
     assert_eq!(read(&data), "round 10");
     assert_eq!(read(&subvolumes.path(SubvolumeKind::SetAside, 3)), "never sent");
@@ -46,7 +46,7 @@ fn second_copy_is_promoted_from_newest_complete_round() {
 fn interrupted_replace_can_be_repeated() {
     let fixture = VolumeFixture::new();
     let subvolumes = fixture.btrfs_copy(1);
-    write(&subvolumes.data(), "good");
+    write(&subvolumes.data_path(), "good");
     let good = subvolumes.snapshot(SubvolumeKind::PreUpdate, 1).expect("created");
     // Create the leftovers of an attempt that was interrupted before the exchange.
     subvolumes.snapshot(SubvolumeKind::SetAside, 7).expect("created");
@@ -54,16 +54,16 @@ fn interrupted_replace_can_be_repeated() {
         .file_systems
         .snapshot(&good, &subvolumes.copy_dir().join(STAGING_NAME), true)
         .expect("created");
-    write(&subvolumes.data(), "damaged");
+    write(&subvolumes.data_path(), "damaged");
     subvolumes
         .replace(&subvolumes.path(SubvolumeKind::PreUpdate, 2), 7)
         .expect_err("the source is missing");
-    assert_eq!(read(&subvolumes.data()), "damaged");
+    assert_eq!(read(&subvolumes.data_path()), "damaged");
     subvolumes.replace(&good, 7).expect("replaced");
-    assert_eq!(read(&subvolumes.data()), "good");
-    write(&subvolumes.data(), "good, and more");
+    assert_eq!(read(&subvolumes.data_path()), "good");
+    write(&subvolumes.data_path(), "good, and more");
     subvolumes.replace(&good, 7).expect("done already");
-    assert_eq!(read(&subvolumes.data()), "good, and more");
+    assert_eq!(read(&subvolumes.data_path()), "good, and more");
     assert_eq!(read(&subvolumes.path(SubvolumeKind::SetAside, 7)), "damaged");
     assert!(subvolumes.aside_age(7).expect("succeeds") < Duration::from_secs(60));
     assert!(!subvolumes.copy_dir().join(STAGING_NAME).exists());
@@ -73,9 +73,9 @@ fn interrupted_replace_can_be_repeated() {
 fn data_in_full_image_can_be_replaced() {
     let fixture = VolumeFixture::new();
     let subvolumes = fixture.btrfs_copy(1);
-    write(&subvolumes.data(), "good");
+    write(&subvolumes.data_path(), "good");
     let good = subvolumes.snapshot(SubvolumeKind::PreUpdate, 1).expect("created");
-    let mut file = File::create(subvolumes.data().join("large")).expect("created");
+    let mut file = File::create(subvolumes.data_path().join("large")).expect("created");
     let full = io::copy(&mut io::repeat(7), &mut file).expect_err("the image fills up");
     assert_eq!(full.kind(), io::ErrorKind::StorageFull);
     drop(file);
@@ -83,7 +83,7 @@ fn data_in_full_image_can_be_replaced() {
     subvolumes.replace(&good, 2).expect("replaced");
     subvolumes
         .delete(SubvolumeKind::SetAside, 2)
-        .and_then(|()| subvolumes.reclaim())
+        .and_then(|()| subvolumes.reclaim_space())
         .expect("deleted");
     assert!(!subvolumes.space().expect("succeeds").is_nearly_full());
 }
@@ -92,25 +92,25 @@ fn data_in_full_image_can_be_replaced() {
 fn data_with_a_nested_subvolume_is_not_replaced() {
     let fixture = VolumeFixture::new();
     let subvolumes = fixture.btrfs_copy(1);
-    write(&subvolumes.data(), "good");
+    write(&subvolumes.data_path(), "good");
     let good = subvolumes.snapshot(SubvolumeKind::PreUpdate, 1).expect("created");
-    write(&subvolumes.data(), "damaged");
-    fixture.file_systems.create(&subvolumes.data().join("inner")).expect("created");
+    write(&subvolumes.data_path(), "damaged");
+    fixture.file_systems.create_subvolume(&subvolumes.data_path().join("inner")).expect("created");
     let refused = subvolumes.replace(&good, 2).expect_err("refused").to_string();
     assert!(refused.starts_with("`inner` in it is a btrfs subvolume"), "{refused}");
-    assert_eq!(read(&subvolumes.data()), "damaged");
-    fixture.file_systems.delete(&subvolumes.data().join("inner")).expect("deleted");
+    assert_eq!(read(&subvolumes.data_path()), "damaged");
+    fixture.file_systems.delete_subvolume(&subvolumes.data_path().join("inner")).expect("deleted");
     subvolumes.replace(&good, 3).expect("replaced");
-    assert_eq!(read(&subvolumes.data()), "good");
+    assert_eq!(read(&subvolumes.data_path()), "good");
 }
 
 #[test]
 fn data_with_nested_subvolume_is_deleted() {
     let fixture = VolumeFixture::new();
     let subvolumes = fixture.btrfs_copy(1);
-    fixture.file_systems.create(&subvolumes.data().join("inner")).expect("created");
+    fixture.file_systems.create_subvolume(&subvolumes.data_path().join("inner")).expect("created");
     for _ in 0..2 {
         subvolumes.delete_data().expect("dropped");
-        assert!(!subvolumes.data().exists());
+        assert!(!subvolumes.data_path().exists());
     }
 }

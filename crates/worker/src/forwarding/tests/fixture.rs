@@ -76,9 +76,9 @@ impl TestNode {
             desired: DesiredState::Running,
             withdrawn_version: 0,
             target_ports: Vec::new(),
-            generic: Vec::new(),
+            generic_resources: Vec::new(),
             stop_after_ms: 0,
-            gate: None,
+            rollout_gate: None,
             addresses: Vec::new(),
             volumes: Vec::new(),
             spec: Arc::default(),
@@ -146,7 +146,7 @@ impl TestNode {
 
     pub fn target_dir(&self, id: u64) -> PathBuf {
         let config = self.configs.iter().find(|config| config.id == id).unwrap();
-        self.data.log_targets().join(format!("{id}-{}", config.created_at_ms))
+        self.data.log_targets_dir().join(format!("{id}-{}", config.created_at_ms))
     }
 
     fn container_dir(&self, id: u64) -> PathBuf {

@@ -86,20 +86,20 @@ impl MockLoki {
         lock(&self.stored).lines.last().unwrap().0.clone()
     }
 
-    pub fn texts(&self, stream: &str) -> Vec<String> {
+    pub fn lines_of_stream(&self, stream: &str) -> Vec<String> {
         let stored = lock(&self.stored);
         let lines = stored.lines.iter().filter(|(labels, _)| labels["stream"] == stream);
         lines.map(|(_, text)| text.clone()).collect()
     }
 
-    pub fn numbers(&self) -> Vec<u64> {
-        self.texts("stdout").iter().map(|text| text.parse().unwrap()).collect()
+    pub fn line_numbers(&self) -> Vec<u64> {
+        self.lines_of_stream("stdout").iter().map(|text| text.parse().unwrap()).collect()
     }
 
     /// Returns the total number of lost lines in all loss notices.
-    pub fn reported_losses(&self) -> u64 {
+    pub fn reported_lost_lines(&self) -> u64 {
         let number = |notice: &String| notice.split(' ').nth(2).unwrap().parse::<u64>().unwrap();
-        self.texts("cluster").iter().map(number).sum()
+        self.lines_of_stream("cluster").iter().map(number).sum()
     }
 
     async fn respond(

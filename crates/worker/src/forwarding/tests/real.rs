@@ -72,7 +72,7 @@ fn read_messages(dir: &Path) -> Vec<Vec<String>> {
     text.lines().map(|line| line.splitn(7, '|').map(str::to_owned).collect()).collect()
 }
 
-fn with_port(config: &LogOrder, port: u32) -> Vec<LogOrder> {
+fn with_published_port(config: &LogOrder, port: u32) -> Vec<LogOrder> {
     vec![LogOrder { published_port: Some(port), ..config.clone() }]
 }
 
@@ -87,14 +87,14 @@ async fn rsyslog_gets_each_line_once_across_a_restart() {
     let target = LogOrder { ca: write_certificates(&dir), ..target_config(1, "syslog+tls://logs") };
     let (mut server, port) = start_rsyslog(&dir).await;
     let wrong_ca = write_certificates(tempfile::tempdir().unwrap().path());
-    node.start(with_port(&LogOrder { ca: wrong_ca, ..target.clone() }, port)).await;
+    node.start(with_published_port(&LogOrder { ca: wrong_ca, ..target.clone() }, port)).await;
     let long = "€".repeat(7000);
-    log.stdout(format!("12 <3>1 [x] 100%\n\n{long}\n"));
-    log.stderr("grüße\n");
+    log.write_stdout(format!("12 <3>1 [x] 100%\n\n{long}\n"));
+    log.write_stderr("grüße\n");
     let error = node.wait_for_progress(1, |report| !report.error.is_empty()).await.error;
     assert!(error.contains("certificate"), "{error}");
 
-    node.set_targets(with_port(&target, port));
+    node.set_targets(with_published_port(&target, port));
     wait_until("six messages", || read_messages(&dir).len() == 6).await;
     let received = read_messages(&dir);
     assert_eq!(received[0][..5], ["daemon.info", "worker-1", "web", "web.1", "stdout"]);
@@ -111,7 +111,7 @@ async fn rsyslog_gets_each_line_once_across_a_restart() {
     write_lines(&mut log, 0..20_000);
     node.wait_for_progress(1, |report| !report.error.is_empty()).await;
     let (_server, port) = start_rsyslog(&dir).await;
-    node.set_targets(with_port(&target, port));
+    node.set_targets(with_published_port(&target, port));
     node.wait_for_progress(1, |report| report.sent_lines == 20_004).await;
     wait_until("all messages", || read_messages(&dir).len() >= 20_006).await;
     let mut numbers: Vec<u64> =
@@ -120,7 +120,7 @@ async fn rsyslog_gets_each_line_once_across_a_restart() {
     assert!(numbers.into_iter().eq(0..20_000));
 }
 
-fn python() -> PathBuf {
+fn otlp_python_path() -> PathBuf {
     // Test binaries are in `debug/deps` under the target directory.
     let program = std::env::current_exe().unwrap();
     program.ancestors().nth(3).unwrap().join("tools/otlp/bin/python")
@@ -128,14 +128,14 @@ fn python() -> PathBuf {
 
 #[tokio::test]
 async fn official_otlp_definitions_decode_the_requests() {
-    if !is_installed(&python()) {
+    if !is_installed(&otlp_python_path()) {
         return;
     }
     let mut node = TestNode::new();
     let dir = node.dir.path().to_owned();
     let mut log = node.add_task(1, "web", LogRotation::default());
     let target = LogOrder { ca: write_certificates(&dir), ..target_config(1, "otlp+https://logs") };
-    let mut command = Command::new(python());
+    let mut command = Command::new(otlp_python_path());
     command.args(["-c", include_str!("collector.py"), "cert.pem", "key.pem"]).current_dir(&dir);
     let mut server = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut printed = BufReader::new(server.stdout.take().unwrap()).lines();
@@ -143,9 +143,9 @@ async fn official_otlp_definitions_decode_the_requests() {
         serde_json::from_str(&printed.next_line().await.unwrap().unwrap()).unwrap()
     };
     let port = next().await.to_string().parse().unwrap();
-    node.start(with_port(&target, port)).await;
+    node.start(with_published_port(&target, port)).await;
 
-    log.stderr(b"a\xffb\n\n");
+    log.write_stderr(b"a\xffb\n\n");
     node.wait_for_progress(1, |report| report.sent_lines == 2).await;
     let (first, second) = (next().await, next().await);
     let resource = json!({
@@ -162,11 +162,11 @@ async fn official_otlp_definitions_decode_the_requests() {
     );
     assert_eq!([&second["kind"], &second["text"]], ["string_value", ""]);
 
-    log.stdout("dropped\ndropped\none\n");
+    log.write_stdout("dropped\ndropped\none\n");
     node.wait_for_progress(1, |report| (report.sent_lines, report.lost_lines) == (3, 2)).await;
     assert_eq!(next().await["text"], "one");
     assert_eq!(next().await["text"], "[cluster] lost 2 lines of web.1: refused by this target");
-    log.stdout("bad\ntwo\n");
+    log.write_stdout("bad\ntwo\n");
     let progress =
         node.wait_for_progress(1, |report| (report.sent_lines, report.lost_lines) == (4, 3)).await;
     assert_eq!(progress.refusal, "HTTP 400 Bad Request: bad data");
@@ -192,9 +192,13 @@ async fn forwarding_throughput_per_core() {
         let (_server, port) = start_rsyslog(node.dir.path()).await;
         let text = numbered_lines(100_000..100_000 + LINES)
             .replace('\n', &format!("{}\n", "x".repeat(94)));
-        node.add_task(1, "web", LogRotation::default()).stdout(text);
+        node.add_task(1, "web", LogRotation::default()).write_stdout(text);
         let before = cpu_seconds();
-        node.start(with_port(&target, if is_syslog { port } else { receiver.port.into() })).await;
+        node.start(with_published_port(
+            &target,
+            if is_syslog { port } else { receiver.port.into() },
+        ))
+        .await;
         node.wait_for_progress(1, |report| report.sent_lines == LINES).await;
         println!("{scheme}: {:.0} lines of 100 bytes", LINES as f64 / (cpu_seconds() - before));
     }

@@ -44,21 +44,21 @@ impl LastLinesStore {
         Some(nodes.get(node_id)?.tasks.get(&task_id.parse().ok()?)?.records.clone())
     }
 
-    /// Serves a connection whose preamble has been read. `sender` is the node id that the mesh has authenticated.
+    /// Serves a connection whose preamble has been read. `sender_id` is the node id that the mesh has authenticated.
     pub async fn receive(
         &self,
-        sender: &str,
+        sender_id: &str,
         stream: &mut (impl AsyncBufRead + AsyncWrite + Unpin),
     ) -> io::Result<()> {
         while let Some(message) = timeout(PEER_TIMEOUT, LastLinesMessage::read(stream)).await?? {
             match message {
-                LastLinesMessage::Tasks(tasks) => self.retain(sender, &tasks),
+                LastLinesMessage::Tasks(tasks) => self.retain_tasks(sender_id, &tasks),
                 LastLinesMessage::Records { task, fresh, bytes } => {
                     let task = task.parse().ok().filter(|_| bytes <= MAX_TASK_BYTES);
                     let task = task.ok_or(io::ErrorKind::InvalidData)?;
                     let mut records = vec![0; bytes];
                     timeout(PEER_TIMEOUT, stream.read_exact(&mut records)).await??;
-                    self.add(sender, task, fresh, &records);
+                    self.add_records(sender_id, task, fresh, &records);
                 }
                 LastLinesMessage::Done => {
                     timeout(PEER_TIMEOUT, stream.write_u8(ACK)).await??;
@@ -70,16 +70,16 @@ impl LastLinesStore {
     }
 
     /// Periodically drops the lines of nodes that have sent nothing for a day. Never returns.
-    pub async fn expire(&self) {
+    pub async fn run_expiry(&self) {
         loop {
             tokio::time::sleep(Duration::from_secs(60)).await;
             lock(&self.0).retain(|_, node| node.last_seen.elapsed() < RETENTION);
         }
     }
 
-    fn retain(&self, sender: &str, tasks: &[String]) {
+    fn retain_tasks(&self, sender_id: &str, tasks: &[String]) {
         let mut nodes = lock(&self.0);
-        let Some(node) = nodes.get_mut(sender) else { return };
+        let Some(node) = nodes.get_mut(sender_id) else { return };
         let mut previous = std::mem::take(&mut node.tasks);
         let listed = tasks.iter().filter_map(|task| previous.remove_entry(&task.parse().ok()?));
         node.tasks = listed.collect();
@@ -87,11 +87,11 @@ impl LastLinesStore {
         node.last_seen = Instant::now();
     }
 
-    pub(super) fn add(&self, sender: &str, task: TaskId, fresh: bool, new: &[u8]) {
+    pub(super) fn add_records(&self, sender_id: &str, task: TaskId, replace: bool, new: &[u8]) {
         let (mut nodes, now) = (lock(&self.0), Instant::now());
         let empty = || NodeLines { last_seen: now, tasks: HashMap::new(), bytes: 0 };
-        let node = nodes.entry(sender.to_owned()).or_insert_with(empty);
-        let old = node.remove(task).filter(|_| !fresh).map(|old| old.records).unwrap_or_default();
+        let node = nodes.entry(sender_id.to_owned()).or_insert_with(empty);
+        let old = node.remove(task).filter(|_| !replace).map(|old| old.records).unwrap_or_default();
         let entry =
             TaskLines { updated_at: now, records: newest_records(&[&old, new].concat()).into() };
         node.bytes += entry.bytes();

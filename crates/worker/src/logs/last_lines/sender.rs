@@ -9,7 +9,7 @@ use std::time::Duration;
 use cluster_model::TaskId;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_runtime::logs::{
-    LogFilePosition, LogFileStamp, LogFiles, MAX_RECORD_BYTES, parse_records,
+    LogFileFingerprint, LogFilePosition, LogFiles, MAX_RECORD_BYTES, parse_records,
 };
 use cluster_runtime::{LogLine, OutputStream};
 use cluster_volume::replication::protocol::{PeerConnection, PeerDialer, PeerWorker};
@@ -25,7 +25,8 @@ const SEND_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(4);
 /// Maximum bytes sent for one task in one round: about 16 KiB, and enough for the longest record.
 const MAX_ROUND_BYTES: usize = MAX_RECORD_BYTES;
-/// Connections are short-lived, because a replaced traffic process waits for its connections to close.
+/// Maximum age of a connection. Connections pass through a traffic process, and after an upgrade the old process cannot
+/// exit until they have closed.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(10);
 /// An idle node still contacts its keeper this often, because the keeper drops a node's lines after a day without
 /// contact.
@@ -47,6 +48,7 @@ impl LastLinesConfig {
     }
 
     pub fn set_tasks(&self, table: &AssignmentTable) {
+        // `keep_off` keeps the task's logs off other hosts.
         let tasks = table.tasks.values().filter(|task| !task.spec.container.options.log.keep_off);
         self.tasks.send_replace(Arc::new(tasks.take(MAX_TASKS).map(|task| task.task).collect()));
     }
@@ -96,7 +98,7 @@ fn timed_out(elapsed: tokio::time::error::Elapsed) -> io::Result<()> {
 struct SenderState {
     positions: HashMap<TaskId, SentPosition>,
     /// When the task list was last sent.
-    listed_at: Option<Instant>,
+    task_list_sent_at: Option<Instant>,
     /// The open connection, and the time when it was opened.
     connection: Option<(BufWriter<Box<dyn PeerConnection>>, Instant)>,
 }
@@ -104,7 +106,7 @@ struct SenderState {
 /// The position up to which a task's log was sent.
 #[derive(Clone, Copy)]
 struct SentPosition {
-    stamp: LogFileStamp,
+    stamp: LogFileFingerprint,
     position: LogFilePosition,
 }
 
@@ -121,7 +123,7 @@ impl SenderState {
         {
             let _ = old.shutdown().await;
         }
-        let stamp = |(task, files): (TaskId, LogFiles)| Some((task, files.stamp()?, files));
+        let stamp = |(task, files): (TaskId, LogFiles)| Some((task, files.fingerprint()?, files));
         let stamps = move || files.into_iter().filter_map(stamp).collect::<Vec<_>>();
         let mut changed = cluster_daemon::run_blocking(stamps).await?;
         changed.retain(|(task, stamp, _)| match self.positions.get(task) {
@@ -130,10 +132,10 @@ impl SenderState {
         });
         let tracked = self.positions.len();
         self.positions.retain(|task, _| tasks.contains(task));
-        let keepalive_due =
-            tracked > 0 && self.listed_at.is_some_and(|at| at.elapsed() > KEEPALIVE_INTERVAL);
-        let must_list = keepalive_due || self.positions.len() < tracked;
-        if changed.is_empty() && !must_list {
+        let keepalive_due = tracked > 0
+            && self.task_list_sent_at.is_some_and(|at| at.elapsed() > KEEPALIVE_INTERVAL);
+        let must_send_task_list = keepalive_due || self.positions.len() < tracked;
+        if changed.is_empty() && !must_send_task_list {
             return Ok(());
         }
         let (stream, _) = match &mut self.connection {
@@ -144,11 +146,11 @@ impl SenderState {
                 self.connection.insert((stream, Instant::now()))
             }
         };
-        if must_list || self.listed_at.is_none() {
+        if must_send_task_list || self.task_list_sent_at.is_none() {
             LastLinesMessage::Tasks(tasks.iter().map(ToString::to_string).collect())
                 .write(stream)
                 .await?;
-            self.listed_at = Some(Instant::now());
+            self.task_list_sent_at = Some(Instant::now());
         }
         for (task, stamp, files) in changed {
             let after = self.positions.get(&task).map(|sent| sent.position);

@@ -66,7 +66,7 @@ impl TestCluster {
         let this = cluster.clone();
         tokio::spawn(async move {
             let files = |_| Some(LogFiles::new(this.dir.path()));
-            tokio::join!(sender::run(&this.config, &*this, files), this.keepers[0].expire())
+            tokio::join!(sender::run(&this.config, &*this, files), this.keepers[0].run_expiry())
         });
         cluster
     }
@@ -152,10 +152,10 @@ async fn idle_node_sends_keepalives_and_absent_node_expires() {
 #[tokio::test]
 async fn sender_cannot_overwrite_or_evict_another_nodes_lines() {
     let store = LastLinesStore::default();
-    store.add("a", TASK, true, b"true\n");
+    store.add_records("a", TASK, true, b"true\n");
     let full = vec![b'\n'; MAX_TASK_BYTES];
     let tasks = || (0..600).map(TaskId);
-    tasks().for_each(|task| store.add("b", task, true, &full));
+    tasks().for_each(|task| store.add_records("b", task, true, &full));
     assert_eq!(store.get("a", &TASK.to_string()).as_deref(), Some(&b"true\n"[..]));
     let remaining = tasks().filter_map(|task| store.get("b", &task.to_string())).count();
     assert!((500..MAX_STORE_BYTES / MAX_TASK_BYTES).contains(&remaining), "{remaining}");

@@ -77,7 +77,7 @@ fn follow_returns_tail_then_every_match() {
         LineSelector::new(&Arc::new(SearchQuery { tail: Some(1), ..query("x", 0, 1) }));
     selector.feed(&words("x1 a x2"));
     assert_eq!(render(&mut selector), "");
-    selector.end_tail();
+    selector.end_backlog();
     selector.feed(&words("b c x3 x4"));
     assert_eq!(render(&mut selector), "x2 b -- x3 x4");
 }

@@ -35,7 +35,7 @@ pub(super) async fn renew(
 ) -> anyhow::Result<()> {
     let key = KeyAndCsr::generate()?;
     let csr_der = pem::parse(&key.csr_pem)?.into_contents();
-    let mut ca = connect_to_ca(&TlsClient::manager(tls), managers).await?;
+    let mut ca = connect_to_ca(&TlsClient::for_any_manager(tls), managers).await?;
     let response = ca.renew(RenewRequest { csr_der }).await.map_err(status_to_error)?.into_inner();
     install_certificate(tls, dir, key, response)
 }
@@ -66,7 +66,7 @@ pub(super) async fn confirm_trust(
 ) -> anyhow::Result<()> {
     let digests = tls.identity().ca_digests();
     let ca_digests = digests.iter().map(ToString::to_string).collect();
-    let mut ca = connect_to_ca(&TlsClient::manager(tls), managers).await?;
+    let mut ca = connect_to_ca(&TlsClient::for_any_manager(tls), managers).await?;
     ca.confirm_trust(ConfirmTrustRequest { ca_digests }).await.map_err(status_to_error)?;
     Ok(())
 }
@@ -78,7 +78,7 @@ fn install_certificate(
     response: RenewResponse,
 ) -> anyhow::Result<()> {
     let identity = Identity::new(response.chain, key.key_pem, response.ca)?;
-    check_clocks(&identity, now_unix())?;
+    check_validity(&identity, now_unix())?;
     let not_after = identity.not_after()?;
     // Persist before use, so that a certificate that was used is never lost in a crash.
     identity.store(dir)?;
@@ -89,10 +89,10 @@ fn install_certificate(
 
 /// Rejects a certificate that is not valid at `now`. With such a certificate the node could not connect, not even to
 /// renew.
-pub(super) fn check_clocks(identity: &Identity, now: u64) -> anyhow::Result<()> {
+pub(super) fn check_validity(identity: &Identity, now: u64) -> anyhow::Result<()> {
     let issued_at = identity.leaf()?.issued_at();
     let direction = if now > issued_at { "ahead of" } else { "behind" };
-    identity.check_dates(now).with_context(|| {
+    identity.check_validity_period(now).with_context(|| {
         format!(
             "this machine's clock is {} s {direction} the manager's, so the present certificate is kept",
             now.abs_diff(issued_at)

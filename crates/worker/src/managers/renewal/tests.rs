@@ -16,11 +16,11 @@ fn next_action(leaf: &LeafCertificate, now: u64, jitter: f64, is_compliant: bool
     super::next_action(leaf, ClockReadings { local: now, manager: now }, jitter, is_compliant)
 }
 
-fn issued(ca: &ClusterCa, at: u64, hours: u64) -> Identity {
-    issued_for(ca, at, hours * HOUR)
+fn issue_for_hours(ca: &ClusterCa, at: u64, hours: u64) -> Identity {
+    issue_for_seconds(ca, at, hours * HOUR)
 }
 
-fn issued_for(ca: &ClusterCa, at: u64, seconds: u64) -> Identity {
+fn issue_for_seconds(ca: &ClusterCa, at: u64, seconds: u64) -> Identity {
     let subject = Subject {
         role: Role::Worker,
         node_id: "0000000000002".into(),
@@ -37,7 +37,7 @@ fn short_lived_certificates_are_renewed_before_expiry() {
     let ca = ca();
     for hours in [1, 6, 24] {
         let (mut now, mut renewals) = (NOW, 0u64);
-        let mut leaf = issued(&ca, now, hours).leaf().unwrap();
+        let mut leaf = issue_for_hours(&ca, now, hours).leaf().unwrap();
         let jitter = 0.7;
         while now < NOW + DAYS * 24 * HOUR {
             match next_action(&leaf, now, jitter, true) {
@@ -48,7 +48,7 @@ fn short_lived_certificates_are_renewed_before_expiry() {
                 RenewalAction::Renew => {
                     assert!(leaf.is_valid_at(now));
                     renewals += 1;
-                    leaf = issued(&ca, now, hours).leaf().unwrap();
+                    leaf = issue_for_hours(&ca, now, hours).leaf().unwrap();
                     assert!(
                         matches!(next_action(&leaf, now, jitter, true), RenewalAction::Wait(_)),
                         "renewed again immediately"
@@ -70,15 +70,15 @@ fn renewal_tolerates_skew_beyond_certificate_lifetime() {
         [(60, -1_200i64), (10, -1_200), (3_600, -1_200), (3_600, 1_200), (60, 30)]
     {
         let (mut manager, mut renewals) = (NOW, 0u64);
-        let mut leaf = issued_for(&ca, manager, lifetime).leaf().unwrap();
+        let mut leaf = issue_for_seconds(&ca, manager, lifetime).leaf().unwrap();
         while manager < NOW + 20 * lifetime {
             let local = manager.checked_add_signed(skew).unwrap();
             match super::next_action(&leaf, ClockReadings { local, manager }, 0.7, true) {
                 RenewalAction::Wait(seconds) => manager += seconds.min(CHECK_INTERVAL.as_secs()),
                 RenewalAction::Renew => {
                     renewals += 1;
-                    let fresh = issued_for(&ca, manager, lifetime);
-                    rpc::check_clocks(&fresh, local).unwrap();
+                    let fresh = issue_for_seconds(&ca, manager, lifetime);
+                    rpc::check_validity(&fresh, local).unwrap();
                     leaf = fresh.leaf().unwrap();
                 }
                 RenewalAction::Recover => {
@@ -97,7 +97,7 @@ fn renewal_tolerates_skew_beyond_certificate_lifetime() {
 /// A session received a wrong time long ago, and the signer of the new certificate had a different time.
 #[test]
 fn new_certificate_corrects_the_manager_clock() {
-    let leaf = issued(&ca(), NOW, 24).leaf().unwrap();
+    let leaf = issue_for_hours(&ca(), NOW, 24).leaf().unwrap();
     let stale = ManagerClock::new(NOW - 400 * 24 * HOUR);
     let clocks = |clock: ManagerClock| ClockReadings { local: NOW, manager: clock.now() };
     assert_eq!(super::next_action(&leaf, clocks(stale), 0.0, true), RenewalAction::Recover);
@@ -112,7 +112,7 @@ fn new_certificate_corrects_the_manager_clock() {
 
 #[test]
 fn expired_or_future_certificate_triggers_recovery() {
-    let leaf = issued(&ca(), NOW, 24).leaf().unwrap();
+    let leaf = issue_for_hours(&ca(), NOW, 24).leaf().unwrap();
     assert_eq!(
         next_action(&leaf, NOW + 24 * HOUR, 0.0, true),
         RenewalAction::Renew,
@@ -129,35 +129,43 @@ fn expired_or_future_certificate_triggers_recovery() {
 fn certificate_outside_its_validity_is_rejected() {
     let ca = ca();
     for (ahead, expected) in [(2, "valid only from"), (400 * 24, "valid only from")] {
-        let signed = issued(&ca, NOW + ahead * HOUR, 24);
-        let error = format!("{:#}", rpc::check_clocks(&signed, NOW).unwrap_err());
+        let signed = issue_for_hours(&ca, NOW + ahead * HOUR, 24);
+        let error = format!("{:#}", rpc::check_validity(&signed, NOW).unwrap_err());
         let skew_message =
             format!("this machine's clock is {} s behind the manager's", ahead * HOUR);
         assert!(error.contains(&skew_message) && error.contains(expected), "{error}");
     }
-    let expired = rpc::check_clocks(&issued(&ca, NOW - 48 * HOUR, 24), NOW).unwrap_err();
+    let expired = rpc::check_validity(&issue_for_hours(&ca, NOW - 48 * HOUR, 24), NOW).unwrap_err();
     assert!(expired.to_string().contains("172800 s ahead of"), "{expired}");
-    assert!(rpc::check_clocks(&issued(&ca, NOW + HOUR / 2, 24), NOW).is_ok());
+    assert!(rpc::check_validity(&issue_for_hours(&ca, NOW + HOUR / 2, 24), NOW).is_ok());
 }
 
-/// Otherwise the node would renew in a tight loop, because each new certificate would appear just as long-lived.
+/// If a lagging clock made the validity appear too long, the node would renew in a tight loop, because each new
+/// certificate would appear just as long-lived.
 #[test]
 fn lagging_local_clock_does_not_trigger_renewal() {
     let ca = ca();
-    let identity = issued(&ca, NOW + HOUR / 2, 24);
+    let identity = issue_for_hours(&ca, NOW + HOUR / 2, 24);
     let cas = ca.cert_pem().to_owned();
-    let required = CertificateRequirements { cas, cert_validity_s: 24 * HOUR, confirm: false };
+    let required = CertificateRequirements {
+        ca_bundle: cas,
+        cert_validity_s: 24 * HOUR,
+        needs_confirmation: false,
+    };
     assert!(meets_requirements(&identity, &identity.leaf().unwrap(), NOW, Some(&required)));
 }
 
 #[test]
 fn changed_requirements_trigger_renewal() {
     let (old, new) = (ca(), ca());
-    let identity = issued(&old, NOW, 24);
+    let identity = issue_for_hours(&old, NOW, 24);
     let leaf = identity.leaf().unwrap();
     let complies = |cas: String, hours: u64| {
-        let required =
-            CertificateRequirements { cas, cert_validity_s: hours * HOUR, confirm: false };
+        let required = CertificateRequirements {
+            ca_bundle: cas,
+            cert_validity_s: hours * HOUR,
+            needs_confirmation: false,
+        };
         meets_requirements(&identity, &leaf, NOW, Some(&required))
     };
     assert!(meets_requirements(&identity, &leaf, NOW, None), "no requirements were received yet");

@@ -9,7 +9,7 @@ use crate::report::ReportUrgency;
 
 impl WorkerAgent {
     /// Reports tasks whose spec cannot be decoded as rejected.
-    pub(super) fn reject_unreadable(&self, unreadable: Vec<(TaskId, String)>) {
+    pub(super) fn reject_unreadable_tasks(&self, unreadable: Vec<(TaskId, String)>) {
         for (task, error) in unreadable {
             tracing::warn!(task_id = %task, error, "a task was rejected: its spec cannot be read");
             let report = StatusReport::new(task, ObservedState::Rejected, unix_time_ms());
@@ -33,7 +33,7 @@ impl WorkerAgent {
             tasks = table.tasks.len(),
             "assignments accepted"
         );
-        if table.tasks != self.table.tasks || self.node.health.has_save_error() {
+        if table.tasks != self.assignments.tasks || self.node.health.has_save_error() {
             let path = self.node.data.assignments();
             let to_save = table.clone();
             let saved = cluster_daemon::run_blocking(move || store::save(&path, &to_save));
@@ -49,37 +49,38 @@ impl WorkerAgent {
         if self.node.health.clear_save_error() {
             tracing::info!("assignments can be saved again");
         }
-        let is_recovered = table.stamp.follows_recovery(self.table.stamp);
-        self.table = table;
-        self.supervision.outbox.retain_committed(|task| self.table.tasks.contains_key(&task));
+        let is_recovered = table.stamp.follows_recovery(self.assignments.stamp);
+        self.assignments = table;
+        self.supervision.outbox.retain_committed(|task| self.assignments.tasks.contains_key(&task));
         if is_recovered {
             tracing::info!("the managers were recovered; reporting all tasks again");
             self.supervision.outbox.requeue_committed();
         }
-        self.supervision.secrets.retain_assigned(&self.table);
-        self.supervision.forwarding.set_assignments(&self.table);
-        // Set `connected` first, so that a supervisor that must now stop its task waits for the load balancers.
+        self.supervision.secrets.retain_assigned(&self.assignments);
+        self.supervision.log_forwarder.set_assignments(&self.assignments);
+        // Set `connected` before the supervisors get the assignments. A supervisor that must now stop its task then
+        // waits until the load balancers have stopped sending traffic to it.
         self.supervision
             .session
             .send_if_modified(|session| !std::mem::replace(&mut session.connected, true));
-        self.tasks.apply_assignments(&self.table).await;
+        self.tasks.apply_assignments(&self.assignments).await;
         // Set these flags last, so that no supervisor starts anything before it has its new assignment.
         self.supervision.session.send_if_modified(|session| {
-            let changed = !session.synced || !session.assignments_applied;
-            session.synced = true;
+            let changed = !session.was_ever_synced || !session.assignments_applied;
+            session.was_ever_synced = true;
             session.assignments_applied = true;
             changed
         });
         Ok(None)
     }
 
-    /// Reports new tasks as lost and removes them from the table. This is a node failure, so it costs no restart
-    /// attempt.
+    /// Reports new tasks as lost and removes them from the table. A lost task counts as a failure of the node, not of
+    /// the task, so it uses up none of the restart policy's attempts.
     fn drop_new_tasks(&self, mut table: AssignmentTable, reason: &str) -> AssignmentTable {
         table.tasks.retain(|task, _| {
             // Check the supervisors too: a failing disk may have lost saved assignments whose containers are still
             // running.
-            let is_known = self.table.tasks.contains_key(task) || self.tasks.contains(*task);
+            let is_known = self.assignments.tasks.contains_key(task) || self.tasks.contains(*task);
             if !is_known {
                 let report = StatusReport::new(*task, ObservedState::Lost, unix_time_ms());
                 let error = Some(reason.into());

@@ -21,15 +21,15 @@ pub enum SessionEnd {
     #[error("the manager did not open the session in time")]
     OpenTimeout,
     #[error("the manager refused or broke the session")]
-    Status(#[source] Box<Status>),
+    RpcFailed(#[source] Box<Status>),
     #[error("the manager closed the session")]
     Closed,
     #[error("the manager is not reading; the send queue is full")]
     QueueFull,
     #[error("the manager's assignments were refused")]
-    Assignments(#[source] assignments::AssignmentError),
+    InvalidAssignments(#[source] assignments::AssignmentError),
     #[error("the manager's endpoints were refused")]
-    Endpoints(#[source] endpoints::EndpointsError),
+    InvalidEndpoints(#[source] endpoints::EndpointsError),
     #[error("failed to save the assignments: the write was interrupted")]
     Interrupted,
     /// The node description is sent only in the hello, so a change requires a new session.
@@ -44,7 +44,9 @@ impl SessionEnd {
             SessionEnd::Connect(error) => matches!(error, ConnectError::Timeout { .. }),
             SessionEnd::OpenTimeout => true,
             // A status with an error code came from the manager, so it is not a timeout.
-            SessionEnd::Status(status) => code_of(status).is_none() && idle_for >= IDLE_THRESHOLD,
+            SessionEnd::RpcFailed(status) => {
+                code_of(status).is_none() && idle_for >= IDLE_THRESHOLD
+            }
             _ => false,
         }
     }
@@ -64,7 +66,7 @@ pub(super) fn log_session_end(address: &str, failures: u32, end: &SessionEnd) {
 pub(super) fn from_status(status: Status) -> SessionEnd {
     match find_connect_error(&status) {
         Some(error) => SessionEnd::Connect(error.clone()),
-        None => SessionEnd::Status(Box::new(status)),
+        None => SessionEnd::RpcFailed(Box::new(status)),
     }
 }
 
@@ -78,11 +80,11 @@ mod tests {
 
     #[test]
     fn only_unresponsive_managers_count_as_timeouts() {
-        let broken = SessionEnd::Status(Box::new(Status::unknown("the connection broke")));
+        let broken = SessionEnd::RpcFailed(Box::new(Status::unknown("the connection broke")));
         assert!(broken.is_timeout(PING_INTERVAL + PING_TIMEOUT));
         assert!(!broken.is_timeout(HEARTBEAT_INTERVAL), "the manager was killed or restarted");
         let stopping = Status::from(ApiError::new(Code::Stopping, "this manager is stopping"));
-        assert!(!SessionEnd::Status(Box::new(stopping)).is_timeout(Duration::from_secs(9)));
+        assert!(!SessionEnd::RpcFailed(Box::new(stopping)).is_timeout(Duration::from_secs(9)));
         assert!(SessionEnd::OpenTimeout.is_timeout(Duration::ZERO));
         assert!(!SessionEnd::Closed.is_timeout(Duration::from_secs(9)));
         let after = CONNECT_TIMEOUT;

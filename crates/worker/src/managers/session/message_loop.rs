@@ -46,13 +46,13 @@ struct LoopState<'a> {
     assignments: AssignmentReceiver,
     endpoints: EndpointsReceiver,
     /// The version of the first complete endpoint table since the manager asked this node to serve routes.
-    routes_since: Option<u64>,
+    routes_since_version: Option<u64>,
     /// Assignments that could not be saved yet. The write is retried at `save_retry_at`.
-    unsaved: Option<AssignmentTable>,
+    unsaved_assignments: Option<AssignmentTable>,
     save_retry_at: Instant,
     heartbeats: PendingHeartbeats,
     heartbeat_interval: Duration,
-    heartbeat_at: Instant,
+    next_heartbeat_at: Instant,
 }
 
 impl WorkerAgent {
@@ -69,62 +69,64 @@ impl WorkerAgent {
             reports: ReportSender::new(&shared.outbox),
             assignments: AssignmentReceiver::default(),
             endpoints: EndpointsReceiver::default(),
-            routes_since: None,
-            unsaved: None,
+            routes_since_version: None,
+            unsaved_assignments: None,
             save_retry_at: Instant::now(),
             heartbeats: PendingHeartbeats::default(),
             heartbeat_interval: HEARTBEAT_INTERVAL,
             // Send the first heartbeat immediately. A welcome only shows that the manager is listening, whereas an
             // acknowledged heartbeat shows that it can reach the leader.
-            heartbeat_at: Instant::now(),
+            next_heartbeat_at: Instant::now(),
         };
         let mut applied = self.endpoints.applied_version();
         applied.mark_changed();
         let ingress = self.endpoints.ingress.clone();
-        let (mut ingress_error, mut load) = (ingress.error.subscribe(), ingress.load.subscribe());
+        let (mut ingress_error, mut load) =
+            (ingress.error.subscribe(), ingress.in_flight_requests.subscribe());
         ingress_error.mark_changed();
         load.mark_changed();
-        let mut log_reports = shared.forwarding.report.subscribe();
+        let mut log_reports = shared.log_forwarder.report.subscribe();
         let mut idle_tick = tokio::time::interval(watchdog_timer::RESET_INTERVAL);
         idle_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let changed = description_changed(&node.advertised, self.description.clone());
         tokio::pin!(changed);
         loop {
             self.watchdog.reset();
-            let serves_routes = state.routes_since.is_some_and(|since| *applied.borrow() >= since);
+            let serves_routes =
+                state.routes_since_version.is_some_and(|since| *applied.borrow() >= since);
             tokio::select! {
                 _ = idle_tick.tick() => {}
                 () = &mut changed => return Err(SessionEnd::DescriptionChanged),
                 message = inbound.message() => {
                     let message = message.map_err(from_status)?.ok_or(SessionEnd::Closed)?;
-                    self.last_received = Instant::now();
+                    self.last_message_at = Instant::now();
                     // A newer manager may send item types that this release does not support.
                     if let Some(item) = message.item {
                         self.handle_message(item, &mut state, &mut handlers).await?;
                     }
                 }
-                () = tokio::time::sleep_until(state.save_retry_at), if state.unsaved.is_some() => {
-                    if let Some(table) = state.unsaved.take() {
-                        state.unsaved = self.apply_assignments(table).await?;
+                () = tokio::time::sleep_until(state.save_retry_at), if state.unsaved_assignments.is_some() => {
+                    if let Some(table) = state.unsaved_assignments.take() {
+                        state.unsaved_assignments = self.apply_assignments(table).await?;
                     }
                     state.save_retry_at = Instant::now() + SAVE_RETRY_DELAY;
                 }
                 report = state.reports.next() => outgoing.send(ToManager::Report(report))?,
-                Some(reply) = handlers.images.finished.recv() => outgoing.send(ToManager::ImageReply(reply))?,
+                Some(reply) = handlers.images.finished_replies.recv() => outgoing.send(ToManager::ImageReply(reply))?,
                 usage = handlers.usage.next() => outgoing.send(ToManager::Usage(usage))?,
                 () = shared.volumes.report_pending.notified() => {
                     if let Some(report) = shared.volumes.report() {
                         outgoing.send(ToManager::VolumeReport(report))?;
                     }
                 }
-                () = revision_images.requested.notified() => {
+                () = revision_images.refresh_requested.notified() => {
                     outgoing.send(ToManager::KeptImagesWanted(pb::KeptImagesWanted {}))?;
                 }
-                () = tokio::time::sleep_until(state.heartbeat_at) => {
+                () = tokio::time::sleep_until(state.next_heartbeat_at) => {
                     let sequence = state.heartbeats.record_sent(BootInstant::now());
                     let trouble = node.health.unhealthy_reason().unwrap_or_default();
                     outgoing.send(ToManager::Heartbeat(pb::Heartbeat { trouble, sequence }))?;
-                    state.heartbeat_at = Instant::now() + jittered(state.heartbeat_interval);
+                    state.next_heartbeat_at = Instant::now() + jittered(state.heartbeat_interval);
                 }
                 Ok(()) = ingress_error.changed(), if serves_routes => {
                     let trouble = ingress_error.borrow_and_update().clone();
@@ -160,47 +162,56 @@ impl WorkerAgent {
                 let period = Duration::from_millis(welcome.heartbeat_period_ms)
                     .clamp(Duration::from_millis(50), Duration::from_secs(60));
                 state.heartbeat_interval = period;
-                state.heartbeat_at = state.heartbeat_at.min(Instant::now() + jittered(period));
+                state.next_heartbeat_at =
+                    state.next_heartbeat_at.min(Instant::now() + jittered(period));
                 tracing::debug!(session_id = welcome.session_id, ?period, "welcome");
             }
             FromManager::Assignments(message) => {
-                let base = state.unsaved.as_ref().unwrap_or(&self.table);
+                let base = state.unsaved_assignments.as_ref().unwrap_or(&self.assignments);
                 let accepted = state.assignments.accept(base, message);
-                self.reject_unreadable(state.assignments.take_unreadable());
-                if let Some(table) = accepted.map_err(SessionEnd::Assignments)? {
-                    state.unsaved = self.apply_assignments(table).await?;
+                self.reject_unreadable_tasks(state.assignments.take_unreadable());
+                if let Some(table) = accepted.map_err(SessionEnd::InvalidAssignments)? {
+                    state.unsaved_assignments = self.apply_assignments(table).await?;
                     state.save_retry_at = Instant::now() + SAVE_RETRY_DELAY;
-                    if state.unsaved.is_some() {
+                    if state.unsaved_assignments.is_some() {
                         // Send a heartbeat now, to report the write failure.
-                        state.heartbeat_at = Instant::now();
+                        state.next_heartbeat_at = Instant::now();
                     }
                 }
             }
             FromManager::Reported(reported) => state.reports.acknowledge(reported.sequence),
             FromManager::Endpoints(message) => {
                 let version = message.serves_routes.then_some(message.version);
-                let complete = state.endpoints.accept(message).map_err(SessionEnd::Endpoints)?;
+                let complete =
+                    state.endpoints.accept(message).map_err(SessionEnd::InvalidEndpoints)?;
                 if let Some(endpoints) = complete {
-                    state.routes_since = version.and(state.routes_since.or(version));
+                    state.routes_since_version =
+                        version.and(state.routes_since_version.or(version));
                     self.endpoints.set_desired(endpoints);
                 }
             }
+            // Every live worker has applied the endpoint table of this version.
             FromManager::Withdrawn(withdrawn) => self.supervision.session.send_modify(|session| {
                 session.withdrawn_version = session.withdrawn_version.max(withdrawn.version);
             }),
             FromManager::LogRequest(request) => handlers.logs.handle(request),
-            FromManager::Keeper(keeper) => self.supervision.logs.sender_config.set_keeper(keeper),
+            FromManager::Keeper(keeper) => {
+                self.supervision.logs.last_lines_config.set_keeper(keeper)
+            }
             FromManager::ImageRequest(request) => handlers.images.start(request),
             FromManager::ExecOffer(offer) => handlers.exec.spawn_exec(offer),
             FromManager::WatchUsage(watch) => handlers.usage.watch(watch),
             FromManager::TaskFile(file) => self.supervision.secrets.insert(file),
             FromManager::VolumeWork(work) => self.supervision.volumes.set_desired(work),
-            FromManager::LogOrders(orders) => self.supervision.forwarding.set_targets(orders),
-            FromManager::Logins(logins) => self.node.drivers.images.set_logins(logins),
-            FromManager::KeptImages(kept) => drop(self.revision_images.received.send_replace(kept)),
+            FromManager::LogOrders(orders) => self.supervision.log_forwarder.set_targets(orders),
+            FromManager::Logins(logins) => self.node.drivers.images.set_registry_logins(logins),
+            FromManager::KeptImages(kept) => {
+                drop(self.revision_images.latest_list.send_replace(kept))
+            }
             FromManager::Trust(trust) => self.trust.apply(trust).await,
-            FromManager::Scraping(scraping) => self.scraping.update_access(scraping),
+            FromManager::Scraping(scraping) => self.metrics_endpoint.update_access(scraping),
             FromManager::Managers(managers) => self.managers.update(managers.addresses),
+            // `Heard` acknowledges a heartbeat.
             FromManager::Heard(ack) => {
                 if let Some(sent_at) = state.heartbeats.acknowledge(ack.sequence) {
                     self.record_contact(sent_at);
@@ -213,12 +224,12 @@ impl WorkerAgent {
     /// Records that a manager acknowledged the heartbeat sent at `sent_at`. The time is persisted only if a task
     /// depends on it, and on another thread, because the session must not wait for the disk.
     fn record_contact(&self, sent_at: BootInstant) {
-        self.supervision.contact.acknowledge(sent_at);
+        self.supervision.manager_contact.acknowledge(sent_at);
         self.supervision.volumes.leases.renew_all(sent_at);
-        let is_needed = || self.table.tasks.values().any(|task| task.stop_after_ms > 0);
-        if self.supervision.contact.needs_saving() && is_needed() {
+        let is_needed = || self.assignments.tasks.values().any(|task| task.stop_after_ms > 0);
+        if self.supervision.manager_contact.needs_saving() && is_needed() {
             let shared = self.supervision.clone();
-            tokio::spawn(cluster_daemon::run_blocking(move || shared.contact.save()));
+            tokio::spawn(cluster_daemon::run_blocking(move || shared.manager_contact.save()));
         }
     }
 }

@@ -27,14 +27,18 @@ pub(super) fn router_state(
         let blocks = parse_subnets(&node.blocks)?;
         // A node with an invalid key gets no encrypted tunnel, which fails safe.
         let key = node.public_key.parse().ok();
-        nodes.insert(id.clone(), router::RouterNode { underlay: node.address, mtu, blocks, key });
+        nodes.insert(
+            id.clone(),
+            router::RouterNode { underlay_ip: node.address, mtu, blocks, public_key: key },
+        );
     }
-    let (underlay, mtu) = (local_node.underlay, local_node.mtu);
-    let default_entry = router::RouterNode { underlay, mtu, blocks: Vec::new(), key: None };
+    let (underlay, mtu) = (local_node.underlay_address, local_node.mtu);
+    let default_entry =
+        router::RouterNode { underlay_ip: underlay, mtu, blocks: Vec::new(), public_key: None };
     let local_entry = nodes.entry(local_node.node.clone()).or_insert(default_entry);
     // Managers may still send this node's previous address or key.
-    local_entry.underlay = underlay;
-    local_entry.key =
+    local_entry.underlay_ip = underlay;
+    local_entry.public_key =
         local_node.encryption.as_ref().and_then(|encryption| encryption.public_key.parse().ok());
     let mut networks = BTreeMap::new();
     for (id, source) in &table.networks {
@@ -71,9 +75,9 @@ pub(super) fn router_state(
     Ok(DesiredRouterState {
         node: local_node.node.clone(),
         nodes,
-        // Left empty: managers send all networks, and the rest of the pool may be in use elsewhere, such as in an
-        // office LAN.
-        pool: Vec::new(),
+        // The cluster's address pool is left empty. Managers send the subnets of all networks, and the rest of the pool
+        // may be in use elsewhere, such as in an office LAN, so the router must not claim it.
+        address_pool: Vec::new(),
         tasks: tasks.iter().map(task).collect(),
         services: services.collect(),
         networks: networks.clone(),
@@ -89,8 +93,9 @@ fn network_of(
     networks.iter().find(|(_, network)| contains(network)).map(|(id, _)| id.clone())
 }
 
-/// Builds the DNS directory: the services' names, and the settings of each local client. `application` means a stack.
-pub(super) fn dns_directory(
+/// Builds the resolver's records: the services' names, and the DNS settings of each local task. `application` means a
+/// stack.
+pub(super) fn dns_records(
     table: &NetworkTable,
     tasks: &BTreeMap<String, LocalTask>,
     desired: &DesiredRouterState,

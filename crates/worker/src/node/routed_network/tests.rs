@@ -4,10 +4,10 @@ use crate::networks::{
 };
 
 fn network_table() -> NetworkTable {
-    let address = |last: u8| Ipv4Addr::new(10, 192, 0, last);
-    let task = |slot, last| NetworkTask {
+    let address = |last_octet: u8| Ipv4Addr::new(10, 192, 0, last_octet);
+    let task = |slot, last_octet| NetworkTask {
         slot,
-        addresses: BTreeMap::from([("net".to_owned(), address(last))]),
+        addresses: BTreeMap::from([("net".to_owned(), address(last_octet))]),
         created_at_ms: 1,
         is_ready: true,
         is_hidden: false,
@@ -31,13 +31,14 @@ fn network_table() -> NetworkTable {
         encrypted: true,
         ipv6_prefix: String::new(),
     };
-    let member = |last: u8, block: &str| NetworkNode {
-        address: Ipv4Addr::new(192, 0, 2, last).into(),
+    let network_node = |last_octet: u8, block: &str| NetworkNode {
+        address: Ipv4Addr::new(192, 0, 2, last_octet).into(),
         mtu: 0,
         blocks: vec![block.into()],
-        public_key: if last == 2 { "ab".repeat(32) } else { String::new() },
+        public_key: if last_octet == 2 { "ab".repeat(32) } else { String::new() },
     };
-    let nodes = [("n1", member(1, "10.192.0.0/28")), ("n2", member(2, "10.192.0.16/28"))];
+    let nodes =
+        [("n1", network_node(1, "10.192.0.0/28")), ("n2", network_node(2, "10.192.0.16/28"))];
     NetworkTable {
         pool: "10.192.0.0/10".into(),
         networks: BTreeMap::from([("net".into(), network)]),
@@ -51,14 +52,14 @@ fn local_node() -> LocalNodeConfig {
     let encryption = Some(NodeEncryption { public_key: "cd".repeat(32), by_kernel: true });
     LocalNodeConfig {
         node: "n1".into(),
-        underlay: Ipv4Addr::new(192, 0, 2, 1).into(),
+        underlay_address: Ipv4Addr::new(192, 0, 2, 1).into(),
         mtu: 1400,
         encryption,
     }
 }
 
-fn local_task(last: u8, service: &str) -> LocalTask {
-    let addresses = vec![("net".to_owned(), Ipv4Addr::new(10, 192, 0, last))];
+fn local_task(last_octet: u8, service: &str) -> LocalTask {
+    let addresses = vec![("net".to_owned(), Ipv4Addr::new(10, 192, 0, last_octet))];
     let search = vec!["lan".to_owned()];
     let service = service.to_owned();
     let assignment =
@@ -72,7 +73,7 @@ fn router_state_includes_local_and_remote_backends() {
     let desired = router_state(&local_node(), &network_table(), &tasks).unwrap();
     assert_eq!(desired.validate(), Ok(()));
     assert_eq!(desired.nodes["n2"].mtu, 1400, "an unknown MTU defaults to the local MTU");
-    let keys = ["n1", "n2"].map(|node| desired.nodes[node].key.unwrap().to_string());
+    let keys = ["n1", "n2"].map(|node| desired.nodes[node].public_key.unwrap().to_string());
     assert_eq!(
         keys,
         ["cd".repeat(32), "ab".repeat(32)],
@@ -96,7 +97,7 @@ fn recovered_task_keeps_its_dns_settings() {
     let tasks = BTreeMap::from([("t1".to_owned(), LocalTask { netns: "/x".into(), assignment })]);
     let networks = network_table();
     let desired = router_state(&local_node(), &networks, &tasks).unwrap();
-    let directory = dns_directory(&networks, &tasks, &desired);
+    let directory = dns_records(&networks, &tasks, &desired);
     let client = &directory.askers[&Ipv4Addr::new(10, 192, 0, 2)];
     assert_eq!((&client.resolvers, &client.search), (&assigned.resolvers, &assigned.search));
     assert_eq!(client.networks, ["net"]);
@@ -119,7 +120,7 @@ fn task_with_only_internal_networks_is_isolated() {
             addresses.iter().map(|(id, ip)| ((*id).to_owned(), *ip)).collect();
         let tasks = BTreeMap::from([("t1".to_owned(), task)]);
         let desired = router_state(&local_node(), &table, &tasks).unwrap();
-        dns_directory(&table, &tasks, &desired).askers[&addresses[0].1].is_isolated
+        dns_records(&table, &tasks, &desired).askers[&addresses[0].1].is_isolated
     };
     let external = ("net", Ipv4Addr::new(10, 192, 0, 2));
     let internal = ("back", Ipv4Addr::new(10, 192, 16, 2));
@@ -143,7 +144,7 @@ fn removed_names_apply_only_to_existing_networks() {
         network: "net".to_owned(),
         names: vec!["db".to_owned()],
     };
-    assert_eq!(dns_directory(&table, &tasks, &desired).removed, [expected]);
+    assert_eq!(dns_records(&table, &tasks, &desired).removed, [expected]);
 }
 
 #[test]
@@ -153,13 +154,14 @@ fn dns_client_is_matched_to_its_stack() {
     let tasks: BTreeMap<String, LocalTask> = tasks.map(|(id, task)| (id.to_owned(), task)).into();
     let table = network_table();
     let desired = router_state(&local_node(), &table, &tasks).unwrap();
-    let directory = dns_directory(&table, &tasks, &desired);
-    let application = |last| directory.askers[&Ipv4Addr::new(10, 192, 0, last)].application.clone();
+    let directory = dns_records(&table, &tasks, &desired);
+    let application =
+        |last_octet| directory.askers[&Ipv4Addr::new(10, 192, 0, last_octet)].application.clone();
     assert_eq!([application(3), application(2)], [Some("shop".into()), Some("shop".into())]);
     assert_eq!(application(4), None);
     assert!(directory.askers.values().all(|client| client.search == ["lan"]));
-    let identity = |last| {
-        let task = directory.askers[&Ipv4Addr::new(10, 192, 0, last)].itself.clone()?;
+    let identity = |last_octet| {
+        let task = directory.askers[&Ipv4Addr::new(10, 192, 0, last_octet)].itself.clone()?;
         Some((task.service, task.slot, task.addresses["net"].octets()[3]))
     };
     // No manager has reported the first task as running yet.

@@ -142,19 +142,19 @@ fn missed_checks_are_neutral_and_slow_starts_give_reason() {
         machine.record_missed(ProbeKind::Liveness, "no shim");
     }
     assert_eq!(machine.status(), ProbeStatus::Ready);
-    assert_eq!(machine.reason(), None, "the task is running");
+    assert_eq!(machine.starting_reason(), None, "the task is running");
 
     let mut machine = ProbeStateMachine::new(plan(None, None, Some(probe(1000, 5, 0))), 0);
     machine.record_result(ProbeKind::Readiness, 100, failure());
-    assert_eq!(machine.reason(), None, "early failures are not reported");
+    assert_eq!(machine.starting_reason(), None, "early failures are not reported");
     for at in [300, 700] {
         machine.record_result(ProbeKind::Readiness, at, failure());
     }
-    assert_eq!(machine.reason().as_deref(), Some("readiness: refused"));
+    assert_eq!(machine.starting_reason().as_deref(), Some("readiness: refused"));
     machine.record_missed(ProbeKind::Readiness, "no shim");
-    assert_eq!(machine.reason().as_deref(), Some("readiness: not known: no shim"));
+    assert_eq!(machine.starting_reason().as_deref(), Some("readiness: not known: no shim"));
     machine.record_result(ProbeKind::Readiness, 5000, Ok(()));
-    assert_eq!(machine.reason(), None);
+    assert_eq!(machine.starting_reason(), None);
 }
 
 #[test]
@@ -176,7 +176,8 @@ fn adopted_task_that_never_passed_keeps_receiving_traffic() {
         [(true, false, &never_healthy), (true, true, &not_ready), (false, false, &not_ready)]
     {
         let plan = plan(None, Some(probe(1000, 2, 0)), None).into_readiness_only();
-        let (mut machine, mut now) = (ProbeStateMachine::adopted(plan, 5000, was_ready), 5000);
+        let (mut machine, mut now) =
+            (ProbeStateMachine::for_adopted_container(plan, 5000, was_ready), 5000);
         run(&mut machine, &mut now, 7000, |_, _| passes_first);
         run(&mut machine, &mut now, 20_000, |_, _| false);
         assert_eq!(machine.status(), *expected);
@@ -186,7 +187,7 @@ fn adopted_task_that_never_passed_keeps_receiving_traffic() {
 #[test]
 fn adopted_task_skips_the_startup_phase() {
     let all = plan(Some(probe(1000, 5, 0)), Some(probe(1000, 2, 60_000)), None);
-    let mut machine = ProbeStateMachine::adopted(all, 5000, true);
+    let mut machine = ProbeStateMachine::for_adopted_container(all, 5000, true);
     assert_eq!(machine.status(), ProbeStatus::Ready);
     assert_eq!(machine.next_checks(5000), [(ProbeKind::Liveness, 1000)]);
     let mut now = 5000;

@@ -7,7 +7,7 @@ use cluster_daemon::metrics::{Exposition, Metric};
 use cluster_runtime::counters::NetDeviceCounters;
 use nix::unistd::{SysconfVar, sysconf};
 
-use super::{metrics as m, numbers, read_or_empty, rows};
+use super::{keyed_rows, metrics as m, parse_numbers, read_or_empty};
 use crate::stats::to_f64;
 
 pub const PROC_NET: &str = "proc/thread-self/net";
@@ -66,7 +66,7 @@ pub fn write(text: &mut Exposition, root: &Path) {
         }
         let dir = root.join("sys/class/net").join(name);
         for (file, metric, factor) in DEVICE_FILES {
-            if let Some(value) = numbers(&read_or_empty(&dir.join(file))).next() {
+            if let Some(value) = parse_numbers(&read_or_empty(&dir.join(file))).next() {
                 text.add(metric, &[name], value * factor);
             }
         }
@@ -88,8 +88,8 @@ pub fn write(text: &mut Exposition, root: &Path) {
     }
 }
 
-/// Returns whether this is the host end of a bridge container's veth pair. Each pair has a new name, so its series
-/// would accumulate.
+/// Returns whether this is the host end of a bridge container's veth pair. Such devices are not exported: each has a
+/// new name, so Prometheus would accumulate a time series for every container that ever ran.
 pub fn is_container_veth(name: &str) -> bool {
     let tag = name.strip_prefix("cv");
     tag.is_some_and(|tag| tag.len() >= 8 && tag.bytes().all(|byte| byte.is_ascii_hexdigit()))
@@ -110,9 +110,9 @@ fn write_protocols(text: &mut Exposition, tables: &str) {
         let mut lines =
             tables.lines().filter_map(|line| line.strip_prefix(protocol)?.strip_prefix(": "));
         let (Some(names), Some(values)) = (lines.next(), lines.next()) else { continue };
-        for (name, value) in names.split(' ').zip(numbers(values)) {
+        for (name, value) in names.split(' ').zip(parse_numbers(values)) {
             if exported.split(' ').any(|exported| exported == name) {
-                text.add_named(m::NETSTAT, &format!("{protocol}_{name}"), value);
+                text.add_with_dynamic_name(m::NETSTAT, &format!("{protocol}_{name}"), value);
             }
         }
     }
@@ -121,12 +121,16 @@ fn write_protocols(text: &mut Exposition, tables: &str) {
 /// Writes socket statistics from lines such as `TCP: inuse 3 mem 1`, where `mem` is in pages.
 fn write_sockets(text: &mut Exposition, sockstat: &str) {
     let page_bytes = sysconf(SysconfVar::PAGE_SIZE).ok().flatten().unwrap_or(4096) as f64;
-    for (protocol, pairs) in rows(sockstat) {
+    for (protocol, pairs) in keyed_rows(sockstat) {
         let (protocol, mut words) = (protocol.trim_end_matches(':'), pairs.split(' '));
         while let (Some(name), Some(Ok(value))) = (words.next(), words.next().map(str::parse)) {
-            text.add_named(m::SOCKSTAT, &format!("{protocol}_{name}"), value);
+            text.add_with_dynamic_name(m::SOCKSTAT, &format!("{protocol}_{name}"), value);
             if name == "mem" {
-                text.add_named(m::SOCKSTAT, &format!("{protocol}_mem_bytes"), value * page_bytes);
+                text.add_with_dynamic_name(
+                    m::SOCKSTAT,
+                    &format!("{protocol}_mem_bytes"),
+                    value * page_bytes,
+                );
             }
         }
     }

@@ -7,7 +7,10 @@ use cluster_runtime::counters::NetDeviceCounters;
 
 use super::network::{PROC_NET, is_container_veth};
 use super::{CPU_MODES, SECTOR_BYTES, TICKS_PER_SECOND};
-use super::{block_devices, is_disk, numbers, parse_meminfo, read_or_empty, rows, sysfs_block_dir};
+use super::{
+    block_devices, is_disk, keyed_rows, parse_meminfo, parse_numbers, read_or_empty,
+    sysfs_block_dir,
+};
 use crate::stats::IoBytes;
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -19,21 +22,21 @@ pub struct HostTotals {
     pub load1: f64,
     /// Block device names by (major, minor) number. Loop devices are excluded, because their I/O is also counted on the
     /// disk that holds their backing file.
-    pub devices: BTreeMap<(u32, u32), String>,
+    pub block_device_names: BTreeMap<(u32, u32), String>,
     physical_disks: BTreeSet<(u32, u32)>,
     /// Cumulative bytes of physical devices only. I/O through LVM, RAID, a bond or a tunnel would be counted twice.
-    disks: BTreeMap<String, IoBytes>,
-    nics: BTreeMap<String, IoBytes>,
+    disk_io: BTreeMap<String, IoBytes>,
+    nic_io: BTreeMap<String, IoBytes>,
 }
 
 impl HostTotals {
     pub fn read(root: &Path) -> Self {
         let file = |name: &str| read_or_empty(&root.join(name));
-        let load1 = numbers(&file("proc/loadavg")).next().unwrap_or_default();
-        let mut totals = Self { load1, nics: read_nics(root), ..Self::default() };
-        for (name, ticks) in rows(&file("proc/stat")) {
+        let load1 = parse_numbers(&file("proc/loadavg")).next().unwrap_or_default();
+        let mut totals = Self { load1, nic_io: read_nics(root), ..Self::default() };
+        for (name, ticks) in keyed_rows(&file("proc/stat")) {
             if name == "cpu" {
-                let modes = CPU_MODES.into_iter().zip(numbers(ticks));
+                let modes = CPU_MODES.into_iter().zip(parse_numbers(ticks));
                 let busy = modes.filter(|(mode, _)| !["idle", "iowait"].contains(mode));
                 totals.cpu_busy_seconds = busy.map(|(_, ticks)| ticks / TICKS_PER_SECOND).sum();
             } else if name.starts_with("cpu") {
@@ -52,7 +55,7 @@ impl HostTotals {
             block_devices(&diskstats).filter_map(|path| nvme_disk_for_path(path.name)).collect();
         for device in block_devices(&diskstats) {
             if !device.name.starts_with("loop") {
-                totals.devices.insert(device.number, device.name.to_owned());
+                totals.block_device_names.insert(device.number, device.name.to_owned());
             }
             if is_disk(root, device.name)
                 && sysfs_block_dir(root, device.name).join("device").exists()
@@ -60,10 +63,10 @@ impl HostTotals {
             {
                 let [read, write] = [read, write].map(|sectors| (sectors * SECTOR_BYTES) as u64);
                 totals.physical_disks.insert(device.number);
-                // For NVMe multipath, count only the paths: all kernels report I/O on them, and newer kernels on the
-                // disk too.
+                // With NVMe multipath, a disk and each path to it are separate devices. Count only the paths: all
+                // kernels report I/O there, and newer kernels repeat it on the disk.
                 if !multipath.contains(device.name) {
-                    totals.disks.insert(
+                    totals.disk_io.insert(
                         device.name.to_owned(),
                         IoBytes { read, write, ..IoBytes::default() },
                     );
@@ -83,7 +86,7 @@ impl HostTotals {
             let deltas = now.iter().filter_map(|(key, io)| Some(io.minus(*before.get(key)?)));
             deltas.fold(IoBytes::default(), IoBytes::plus)
         }
-        delta(&self.disks, &before.disks).plus(delta(&self.nics, &before.nics))
+        delta(&self.disk_io, &before.disk_io).plus(delta(&self.nic_io, &before.nic_io))
     }
 }
 
@@ -144,7 +147,10 @@ mod tests {
         fs::create_dir(root.path().join("proc")).unwrap();
         let diskstats = "7 0 loop0 1 1 8 1 1 1 8 1 0 1 1\n254 0 vda 1 1 8 1 1 1 8 1 0 1 1\n";
         fs::write(root.path().join("proc/diskstats"), diskstats).unwrap();
-        assert_eq!(HostTotals::read(root.path()).devices, [((254, 0), "vda".to_owned())].into());
+        assert_eq!(
+            HostTotals::read(root.path()).block_device_names,
+            [((254, 0), "vda".to_owned())].into()
+        );
     }
 
     #[test]

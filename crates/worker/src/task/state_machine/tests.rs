@@ -7,9 +7,9 @@ const NEW_TASK: TaskFacts = TaskFacts {
     attached: false,
     container: ContainerPhase::Absent,
     finalized: false,
-    withdrawn: true,
+    removed_from_balancers: true,
     drained: true,
-    terminating: false,
+    terminating_locally: false,
     stop_phase: StopPhase::NotSignaled,
 };
 
@@ -21,7 +21,7 @@ fn perform(action: TaskAction, facts: &mut TaskFacts) {
         TaskAction::Attach => facts.attached = true,
         TaskAction::Create => facts.container = ContainerPhase::Created,
         TaskAction::Start => facts.container = ContainerPhase::Running,
-        TaskAction::AwaitWithdrawal => facts.withdrawn = true,
+        TaskAction::AwaitWithdrawal => facts.removed_from_balancers = true,
         TaskAction::Drain => facts.drained = true,
         TaskAction::Stop => facts.stop_phase = StopPhase::Signaled,
         TaskAction::Kill => {
@@ -61,7 +61,7 @@ fn task_is_withdrawn_and_drained_before_stop_signal() {
     use TaskAction::*;
     let mut facts = NEW_TASK;
     run_until_idle(TaskGoal::Running, &mut facts);
-    facts.withdrawn = false;
+    facts.removed_from_balancers = false;
     facts.drained = false;
     assert_eq!(run_until_idle(TaskGoal::Stopped, &mut facts), [AwaitWithdrawal, Drain, Stop, Wait]);
     facts.stop_phase = StopPhase::GraceExpired;
@@ -74,7 +74,12 @@ fn local_termination_overrides_goal_and_skips_draining() {
     use TaskAction::*;
     let mut facts = NEW_TASK;
     run_until_idle(TaskGoal::Running, &mut facts);
-    facts = TaskFacts { terminating: true, withdrawn: false, drained: false, ..facts };
+    facts = TaskFacts {
+        terminating_locally: true,
+        removed_from_balancers: false,
+        drained: false,
+        ..facts
+    };
     assert_eq!(run_until_idle(TaskGoal::Running, &mut facts), [Stop, Wait]);
     facts.stop_phase = StopPhase::GraceExpired;
     assert_eq!(run_until_idle(TaskGoal::Running, &mut facts), [Kill, Finalize, Detach, Wait]);
@@ -136,9 +141,9 @@ fn facts() -> impl Strategy<Value = TaskFacts> {
             attached,
             container,
             finalized,
-            withdrawn,
+            removed_from_balancers: withdrawn,
             drained,
-            terminating,
+            terminating_locally: terminating,
             stop_phase,
         },
     )
@@ -188,10 +193,10 @@ proptest! {
     #[test]
     fn no_signal_before_withdrawal(goal in goals(), facts in facts()) {
         if next_action(goal, &facts) == TaskAction::Stop {
-            prop_assert!(facts.terminating || (facts.withdrawn && facts.drained));
+            prop_assert!(facts.terminating_locally || (facts.removed_from_balancers && facts.drained));
         }
         if next_action(goal, &facts) == TaskAction::Drain {
-            prop_assert!(facts.withdrawn);
+            prop_assert!(facts.removed_from_balancers);
         }
     }
 }

@@ -10,7 +10,7 @@ impl TaskSupervisor {
     /// Opens the task's Docker socket, if its spec requests one.
     pub(super) fn open_docker_socket(&mut self) -> Result<(), atomic_file::FileError> {
         if self.docker_socket_target().is_some() {
-            let manager = self.shared.manager.subscribe();
+            let manager = self.context.manager.subscribe();
             self.docker_socket = Some(docker_socket::listen(&self.node, self.task, manager)?);
         }
         Ok(())
@@ -20,12 +20,12 @@ impl TaskSupervisor {
     pub(super) async fn reopen_docker_socket(&mut self) {
         let Some(target) = self.docker_socket_target() else { return };
         let reopen = async {
-            let container = self.node.drivers.runtime.inspect(&self.id).await?;
+            let container = self.node.drivers.runtime.inspect(&self.container_id).await?;
             // A container without a PID has exited in the meantime.
             let Some(pid) = container.and_then(|container| container.pid) else { return Ok(()) };
             self.open_docker_socket()?;
             let (node, task) = (self.node.clone(), self.task);
-            let replace = move || docker_socket::replace(&node, task, pid, &target);
+            let replace = move || docker_socket::remount_socket(&node, task, pid, &target);
             anyhow::Ok(cluster_daemon::run_blocking(replace).await??)
         };
         if let Err(error) = reopen.await {

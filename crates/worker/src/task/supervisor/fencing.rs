@@ -1,6 +1,8 @@
-//! Self-fencing: stops a task when this node has been cut off for longer than the service's `stop-after` setting or the
-//! lease on its volume allows. The lease lets the volume's replica on another node (its *second copy*) take over
-//! safely. Tasks with a lease also stop when the worker releases its leases for a planned stop.
+//! Self-fencing: stops a task when this node has had no contact with the cluster for longer than the service's
+//! `stop-after` setting or the lease on its volume allows.
+//!
+//! The lease lets the volume's replica on another node (its *second copy*) take over safely. Tasks with a lease also
+//! stop when the worker releases its leases for a planned stop.
 
 use std::time::Duration;
 
@@ -16,9 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 impl TaskSupervisor {
     /// Returns whether the `stop-after` timeout has expired. The managers may have reassigned the slot by now, or will
     /// soon.
-    pub(super) fn is_cut_off(&self) -> bool {
+    pub(super) fn is_stop_after_expired(&self) -> bool {
         let after_ms = self.stop_after_ms();
-        after_ms > 0 && self.shared.contact.elapsed_ms() >= after_ms
+        after_ms > 0 && self.context.manager_contact.elapsed_ms() >= after_ms
     }
 
     pub(super) fn stop_after_ms(&self) -> u64 {
@@ -26,21 +28,21 @@ impl TaskSupervisor {
     }
 
     fn lease(&self) -> Option<Lease> {
-        self.shared.volumes.leases.for_task(&self.assignment.as_ref()?.volumes)
+        self.context.volumes.leases.for_task(&self.assignment.as_ref()?.volumes)
     }
 
     fn is_lease_released(&self) -> bool {
-        self.lease().is_some_and(|lease| self.shared.volumes.leases.is_released(&lease))
+        self.lease().is_some_and(|lease| self.context.volumes.leases.must_stop_for_shutdown(&lease))
     }
 
     fn holds_volumes_before_start(&self) -> bool {
         matches!(self.facts.container, ContainerPhase::Absent | ContainerPhase::Created)
-            && !self.facts.terminating
+            && !self.facts.terminating_locally
             && self
-                .shared
+                .context
                 .volumes
                 .attachments
-                .containers()
+                .copies_by_task()
                 .iter()
                 .any(|(task, _)| *task == self.task)
     }
@@ -56,26 +58,29 @@ impl TaskSupervisor {
 
     fn fencing_reason(&self) -> Option<String> {
         let seconds = |ms| Duration::from_millis(ms).as_secs_f64();
-        if self.is_active() && self.is_cut_off() {
+        if self.is_running_and_not_stopping() && self.is_stop_after_expired() {
             let seconds = seconds(self.stop_after_ms());
             return Some(format!("stopped by itself: no manager heard this node for {seconds} s"));
         }
-        if self.is_lease_released() && (self.is_active() || self.holds_volumes_before_start()) {
+        if self.is_lease_released()
+            && (self.is_running_and_not_stopping() || self.holds_volumes_before_start())
+        {
             let reason =
                 "stopped with its worker, so that the second copy of its volume gets all changes";
             return Some(reason.to_owned());
         }
-        let (lease, leases) = (self.lease()?, &self.shared.volumes.leases);
-        let is_unexplained = !self.facts.finalized && !self.facts.terminating;
+        let (lease, leases) = (self.lease()?, &self.context.volumes.leases);
+        let has_no_exit_reason = !self.facts.finalized && !self.facts.terminating_locally;
         let was_killed = self.exit.is_some_and(|exit| exit.signal == Some(9) && !exit.oom);
-        let (verb, after_ms) =
-            if self.is_active() && leases.ms_since_renewal(&lease) >= LEASE_STOP_MS {
-                ("stopped by itself", LEASE_STOP_MS)
-            } else if is_unexplained && was_killed && leases.has_killed(&lease) {
-                ("killed", LEASE_KILL_MS)
-            } else {
-                return None;
-            };
+        let (verb, after_ms) = if self.is_running_and_not_stopping()
+            && leases.ms_since_renewal(&lease) >= LEASE_STOP_MS
+        {
+            ("stopped by itself", LEASE_STOP_MS)
+        } else if has_no_exit_reason && was_killed && leases.has_recently_expired(&lease) {
+            ("killed", LEASE_KILL_MS)
+        } else {
+            return None;
+        };
         Some(format!(
             "{verb} so that the second copy of its volume can take over: neither a manager nor the node of that \
              copy answered this node's worker for {} s",
@@ -87,11 +92,12 @@ impl TaskSupervisor {
     /// confirmation from a manager that is in contact with the leader, so it never starts while the node may be cut
     /// off.
     pub(super) fn may_start(&self) -> bool {
-        let session = *self.shared.session.borrow();
-        let has_contact = self.shared.contact.was_acknowledged() && !self.is_cut_off();
+        let session = *self.context.session.borrow();
+        let has_contact =
+            self.context.manager_contact.was_acknowledged() && !self.is_stop_after_expired();
         let lease_allows_start =
-            |lease| session.assignments_applied && self.shared.volumes.leases.allows_start(&lease);
-        session.synced
+            |lease| session.assignments_applied && self.context.volumes.leases.allows_start(&lease);
+        session.was_ever_synced
             && (self.stop_after_ms() == 0 || (session.assignments_applied && has_contact))
             && self.lease().is_none_or(lease_allows_start)
             && !self.is_lease_released()
@@ -99,13 +105,13 @@ impl TaskSupervisor {
 
     /// Resolves when the node has been cut off for as long as the task allows. For most tasks, it never resolves.
     pub(super) fn fencing_due(&self) -> impl Future<Output = ()> + use<> {
-        let (shared, lease) = (self.shared.clone(), self.lease());
+        let (shared, lease) = (self.context.clone(), self.lease());
         let after_ms = Some(self.stop_after_ms()).filter(|after_ms| *after_ms > 0);
         let remaining_ms = move || {
             let stop_after_remaining =
-                after_ms.map(|ms| ms.saturating_sub(shared.contact.elapsed_ms()));
+                after_ms.map(|ms| ms.saturating_sub(shared.manager_contact.elapsed_ms()));
             let leases = &shared.volumes.leases;
-            if lease.as_ref().is_some_and(|lease| leases.is_released(lease)) {
+            if lease.as_ref().is_some_and(|lease| leases.must_stop_for_shutdown(lease)) {
                 return Some(0);
             }
             let lease_age_ms = lease.as_ref().map(|lease| leases.ms_since_renewal(lease));

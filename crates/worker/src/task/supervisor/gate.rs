@@ -1,7 +1,8 @@
 //! Enforces a task's [rollout gate](cluster_model::rollout_gate): the conditions, such as open ports and a passed
 //! health check, that a rollout's new task must meet to become ready.
 //!
-//! The gate intercepts the moment at which the task would become ready. It never shortens the time that the probes allow.
+//! The gate is checked when the task would otherwise become ready. Its timeouts never stop a task whose probes are
+//! still undecided.
 
 use std::io;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use tokio::time::Instant;
 
 use super::TaskSupervisor;
 use crate::task::gate_timer::GateTimer;
-use crate::task::ports::describe_closed;
+use crate::task::ports::describe_closed_ports;
 use crate::task::status::StatusMessage;
 
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -34,7 +35,7 @@ pub(super) struct PendingGate {
 
 impl TaskSupervisor {
     fn unpassed_gate(&self) -> Option<&RolloutGate> {
-        self.assignment.as_ref()?.gate.as_ref().filter(|_| !self.record.passed_gate)
+        self.assignment.as_ref()?.rollout_gate.as_ref().filter(|_| !self.record.passed_gate)
     }
 
     /// Starts enforcing the gate, and returns whether any of its conditions apply to this task. A worker restart resets
@@ -60,9 +61,11 @@ impl TaskSupervisor {
         if pending.timer.needs_sample(age) {
             let closed = self.find_closed_port(&pending.gate).await;
             let is_starting = matches!(closed, Ok(Some(port)) if !port.listens_elsewhere());
-            let cpu_time =
-                self.stats().await.map(|stats| Duration::from_nanos(stats.cpu_usage_nanos));
-            pending.timer.sample(age, cpu_time.filter(|_| !is_starting));
+            let cpu_time = self
+                .container_stats()
+                .await
+                .map(|stats| Duration::from_nanos(stats.cpu_usage_nanos));
+            pending.timer.record_sample(age, cpu_time.filter(|_| !is_starting));
         }
         pending.next_check = Instant::now() + (age / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
         let Some(result) = &pending.probe_result else {
@@ -72,7 +75,7 @@ impl TaskSupervisor {
         let unhealthy = result.as_ref().err().map(|reason| StatusMessage::unhealthy(reason));
         let health_failure = unhealthy.clone().filter(|_| pending.gate.requires_health);
         let closed = match self.find_closed_port(&pending.gate).await {
-            Ok(closed) => describe_closed(closed.as_slice(), &[], 0),
+            Ok(closed) => describe_closed_ports(closed.as_slice(), &[], 0),
             Err(error) => Some(StatusMessage::plain(format!(
                 "failed to list the container's sockets: {error}"
             ))),
@@ -109,7 +112,7 @@ impl TaskSupervisor {
     /// Returns a required port on which nothing listens. Ports that were since removed from the service are not
     /// required.
     async fn find_closed_port(&self, gate: &RolloutGate) -> io::Result<Option<UnreachablePort>> {
-        let current = self.served_ports();
+        let current = self.traffic_ports();
         let required = |ports: &[u16]| -> Vec<u16> {
             let resolved = ports.iter().map(|port| self.resolve_port(*port));
             resolved.filter(|port| current.contains(port)).collect()
@@ -141,7 +144,7 @@ impl TaskSupervisor {
         let is_ready = self.record.ready == Some(true) && self.readiness_message.is_none();
         is_ready
             && self.warnings.is_some()
-            && (self.is_healthy == Some(true) || !self.served_ports().is_empty())
+            && (self.is_healthy == Some(true) || !self.traffic_ports().is_empty())
     }
 
     /// Returns the message for the task's final report.
@@ -152,8 +155,8 @@ impl TaskSupervisor {
             // The managers derive the gate of the replacement task from this message.
             ObservedState::Shutdown => self.running_message(),
             ObservedState::Failed if is_monitored => Some(StatusMessage::failed_gate()),
-            // A fix is often deployed while the task restarts, and the new gate needs this evidence that the task was
-            // ready.
+            // Record that the task had been ready. A fix is often deployed while a crashed task restarts, and the
+            // managers derive the gate of that rollout from the checks that the old task passed.
             ObservedState::Failed if self.has_passed_checks() => Some(
                 self.current_warning()
                     .into_iter()

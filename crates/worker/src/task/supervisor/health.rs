@@ -30,8 +30,9 @@ impl TaskSupervisor {
     /// Resumes monitoring a container that a previous worker process started, and reports its last known readiness.
     pub(super) async fn monitor_adopted(&mut self, started_unix_ms: Option<u64>) {
         self.start_warning_checks();
-        if !self.served_ports().is_empty() {
-            // Otherwise the first report would claim that all ports are open, and could resolve an alert.
+        if !self.traffic_ports().is_empty() {
+            // Check the ports before the first report. Otherwise that report would claim that all ports are open, and
+            // could resolve an alert.
             self.update_warning().await;
         }
         let plan = self.probe_plan();
@@ -48,7 +49,7 @@ impl TaskSupervisor {
         let state_machine = match self.record.ready.filter(|_| !is_gated) {
             Some(ready) => {
                 self.report_ready(ready, None);
-                ProbeStateMachine::adopted(plan, age_ms, ready)
+                ProbeStateMachine::for_adopted_container(plan, age_ms, ready)
             }
             None => {
                 if self.keeps_unhealthy() {
@@ -78,11 +79,11 @@ impl TaskSupervisor {
     }
 
     fn start_probes(&mut self, state_machine: ProbeStateMachine, age_ms: u64) {
-        let ip = self.attached.as_ref().and_then(|attached| attached.ip);
-        let target = ProbeTarget { id: self.id.clone(), ip, age_ms };
+        let ip = self.network_attachment.as_ref().and_then(|attached| attached.ip);
+        let target = ProbeTarget { id: self.container_id.clone(), ip, age_ms };
         self.is_healthy = Some(state_machine.status() == ProbeStatus::Ready);
         self.probe_runner =
-            Some(ProbeRunner::start(self.shared.check_executor.clone(), target, state_machine));
+            Some(ProbeRunner::start(self.context.check_executor.clone(), target, state_machine));
     }
 
     pub(super) async fn handle_probe_status(&mut self, status: ProbeStatus, cause: Option<String>) {
@@ -158,20 +159,21 @@ impl TaskSupervisor {
         failure: Option<FailureReason>,
     ) {
         tracing::warn!(reason = cause, "terminating the task");
-        self.facts.terminating = true;
+        self.facts.terminating_locally = true;
         self.record.doom = Some(cause);
         self.record.failure = failure;
         self.probe_runner = None;
         self.write_record().await;
-        self.node.drivers.balancers.close_host_ports(self.id.as_str()).await;
+        self.node.drivers.balancers.close_host_ports(self.container_id.as_str()).await;
     }
 
     /// Reports the task as ready for connections. `message` is set for a task that receives traffic although it is
     /// unhealthy.
     pub(super) async fn become_ready(&mut self, message: Option<StatusMessage>) {
-        // A port that was closed during the start is probably open now, and a probe may pass while a published port is closed.
+        // Refresh the port warning before reporting: a port that was closed during the start is probably open now, and
+        // a probe may pass although a published port is closed.
         if self.current_warning().is_some()
-            || (self.probe_runner.is_some() && !self.served_ports().is_empty())
+            || (self.probe_runner.is_some() && !self.traffic_ports().is_empty())
         {
             self.update_warning().await;
         }
@@ -205,21 +207,24 @@ impl TaskSupervisor {
             readiness,
             ..StatusReport::new(self.task, ObservedState::Running, unix_time_ms())
         };
-        self.shared
-            .outbox
-            .put(StatusMessage::attach(self.running_message(), report), ReportUrgency::Immediate);
+        self.context.outbox.put(
+            StatusMessage::add_to_report(self.running_message(), report),
+            ReportUrgency::Immediate,
+        );
     }
 
     /// Returns the next sequence number for the task's reports. The numbers also increase across worker restarts.
     pub(super) fn next_status_sequence(&mut self) -> u64 {
         self.status_changes += 1;
-        self.node.boot << 32 | u64::from(self.status_changes)
+        self.node.boot_count << 32 | u64::from(self.status_changes)
     }
 
     /// Returns whether the container is running and not already being stopped. Only such a container is terminated
     /// locally. A prepared container is kept; see [`Self::may_start`].
-    pub(super) fn is_active(&self) -> bool {
+    pub(super) fn is_running_and_not_stopping(&self) -> bool {
         let is_running = self.facts.container == ContainerPhase::Running && !self.facts.finalized;
-        is_running && !self.facts.terminating && self.facts.stop_phase == StopPhase::NotSignaled
+        is_running
+            && !self.facts.terminating_locally
+            && self.facts.stop_phase == StopPhase::NotSignaled
     }
 }

@@ -35,8 +35,13 @@ impl TaskSupervisor {
     /// Refreshes the container's state, retrying until the runtime responds.
     pub(super) async fn inspect_container(&mut self) {
         loop {
-            let inspect = self.node.drivers.runtime.inspect(&self.id);
-            match self.node.health.track_call(format!("inspect of {}", self.id), inspect).await {
+            let inspect = self.node.drivers.runtime.inspect(&self.container_id);
+            match self
+                .node
+                .health
+                .track_call(format!("inspect of {}", self.container_id), inspect)
+                .await
+            {
                 Ok(Some(container)) => {
                     self.update_from_container(&container);
                     // Back off to avoid a busy loop if the runtime answers inspections but keeps failing the preceding
@@ -48,7 +53,7 @@ impl TaskSupervisor {
                     self.facts.container = ContainerPhase::Absent;
                     if !self.facts.finalized && self.record.created {
                         let vanished = TaskExit::vanished(self.record.host_has_rebooted());
-                        self.finish(vanished, unix_time_ms()).await;
+                        self.release_and_report(vanished, unix_time_ms()).await;
                     }
                     return;
                 }
@@ -81,7 +86,7 @@ impl TaskSupervisor {
         // is finalized.
         if let Some(attachment) = attachment.filter(|_| !self.facts.finalized) {
             self.mount_refs =
-                attachment.acquire_mount_refs(&self.shared.volumes.mount_refs, self.task);
+                attachment.acquire_mount_refs(&self.context.volumes.mount_refs, self.task);
         }
         let label = |key: &str| container.labels.get(key);
         self.network_owner =

@@ -72,7 +72,7 @@ impl TaskSupervisor {
         if ports.is_empty() {
             return Ok(Vec::new());
         }
-        self.node.drivers.network.closed_ports(self.id.as_str(), ports).await
+        self.node.drivers.network.closed_ports(self.container_id.as_str(), ports).await
     }
 
     /// Replaces port 0 with the default port.
@@ -86,7 +86,7 @@ impl TaskSupervisor {
         if assignment.spec.container.options.lacks_cluster_network() {
             return Vec::new();
         }
-        let published = self.served_ports();
+        let published = self.traffic_ports();
         if published.is_empty() { ports::exposed_ports(&self.labels) } else { published }
     }
 

@@ -17,7 +17,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::{DesiredTask, TaskSupervisor};
 use crate::assignments::Assignment;
-use crate::endpoints::{mesh_protocol, mesh_source};
+use crate::endpoints::{client_address_mode, mesh_protocol};
 use crate::images;
 use crate::node::{NetworkAssignment, NetworkAttachment, NetworkError};
 use crate::report::ReportUrgency;
@@ -41,7 +41,7 @@ impl TaskSupervisor {
             Err(error) => return self.reject(&error).await,
         };
         let image = &assignment.spec.container.image;
-        let (mut attempts, mut reported_reason) = (images::PullBackoff::default(), None);
+        let (mut pull_backoff, mut reported_reason) = (images::PullBackoff::default(), None);
         loop {
             match self.pull_image(&reference, image, reported_reason.is_some()).await {
                 // The task was stopped during the pull.
@@ -54,9 +54,10 @@ impl TaskSupervisor {
                 Some(Err(error)) => {
                     let container = &assignment.spec.container;
                     let local_image = images::loaded_digest(&*self.node.drivers.images, container);
-                    let failure = images::pull_failure(container, local_image.as_ref(), &error);
+                    let failure =
+                        images::classify_pull_failure(container, local_image.as_ref(), &error);
                     let reason = images::explain_pull_failure(container, local_image, &error);
-                    let Some(delay) = attempts.next_delay(&error) else {
+                    let Some(delay) = pull_backoff.next_delay(&error) else {
                         self.record.failure = failure;
                         return self.reject_with_reason(reason, &error).await;
                     };
@@ -116,11 +117,11 @@ impl TaskSupervisor {
 
     pub(super) async fn attach_network(&mut self) {
         if let Some(attachment) = self.host_or_none_attachment() {
-            self.attached = Some(attachment);
+            self.network_attachment = Some(attachment);
             self.facts.attached = true;
             return;
         }
-        let (node, shared) = (self.node.clone(), self.shared.clone());
+        let (node, shared) = (self.node.clone(), self.context.clone());
         if let Some(assignment) = &self.assignment
             && let Some(service) = assignment.spec.container.options.network_owner()
         {
@@ -133,14 +134,19 @@ impl TaskSupervisor {
                 return self.reject(&error).await;
             };
             self.network_owner = Some(owner);
-            self.attached = Some(attached);
+            self.network_attachment = Some(attached);
             self.facts.attached = true;
             return;
         }
         let _permit = shared.start_permits.acquire().await;
-        match node.drivers.network.attach(self.id.as_str(), self.network_assignment()).await {
+        match node
+            .drivers
+            .network
+            .attach(self.container_id.as_str(), self.network_assignment())
+            .await
+        {
             Ok(attached) => {
-                self.attached = Some(attached);
+                self.network_attachment = Some(attached);
                 self.facts.attached = true;
             }
             Err(error) => self.reject(&error).await,
@@ -159,11 +165,11 @@ impl TaskSupervisor {
 
     pub(super) async fn create_container(&mut self) {
         let (Some(assignment), Some(image), Some(attached)) =
-            (self.assignment.clone(), self.image.clone(), self.attached.clone())
+            (self.assignment.clone(), self.image.clone(), self.network_attachment.clone())
         else {
             return;
         };
-        let (node, shared) = (self.node.clone(), self.shared.clone());
+        let (node, shared) = (self.node.clone(), self.context.clone());
         let _permit = shared.start_permits.acquire().await;
         self.record.created = true;
         self.record.boot = cluster_runtime::boot_id().ok();
@@ -174,7 +180,7 @@ impl TaskSupervisor {
                 attachment.acquire_mount_refs(&shared.volumes.mount_refs, self.task)
             })
             .collect();
-        let (record, dir) = (self.record.clone(), node.data.task(self.task));
+        let (record, dir) = (self.record.clone(), node.data.task_dir(self.task));
         let built = cluster_daemon::run_blocking({
             let (node, shared) = (node.clone(), shared.clone());
             move || {
@@ -207,7 +213,7 @@ impl TaskSupervisor {
             self.stop_config.1 = Duration::from_millis(grace);
         }
         let create = node.drivers.runtime.create(&spec);
-        match node.health.track_call(format!("create of {}", self.id), create).await {
+        match node.health.track_call(format!("create of {}", self.container_id), create).await {
             Ok(_) => {
                 self.facts.container = ContainerPhase::Created;
                 self.labels = spec.labels;
@@ -219,7 +225,7 @@ impl TaskSupervisor {
     }
 
     pub(super) async fn start_container(&mut self) {
-        let (node, shared) = (self.node.clone(), self.shared.clone());
+        let (node, shared) = (self.node.clone(), self.context.clone());
         if let Some(attachment) =
             self.assignment.as_ref().and_then(|task| volumes::attachment(&node.data, task))
         {
@@ -230,7 +236,7 @@ impl TaskSupervisor {
                 // The main loop re-evaluates the desired state.
                 _ = self.desired.changed() => return,
             }
-            if !self.is_recreated && self.has_pending_resize().await {
+            if !self.was_recreated_for_resize && self.has_pending_resize().await {
                 return self.remove_for_resize().await;
             }
         }
@@ -261,23 +267,26 @@ impl TaskSupervisor {
                 Err(error) => return self.fail_start(&error).await,
             }
         }
-        if let Err(error) = isolation::ensure(&shared.volumes, self.id.as_str()).await {
+        if let Err(error) =
+            isolation::ensure_isolated(&shared.volumes, self.container_id.as_str()).await
+        {
             return self.fail_start(&error).await;
         }
         if let Err(error) = self.open_host_ports(false).await {
             return self.fail_start(&error).await;
         }
-        let start = node.drivers.runtime.start(&self.id);
-        match node.health.track_call(format!("start of {}", self.id), start).await {
+        let start = node.drivers.runtime.start(&self.container_id);
+        match node.health.track_call(format!("start of {}", self.container_id), start).await {
             Ok(_) => {
                 self.facts.container = ContainerPhase::Running;
                 self.started = true;
                 self.register_network();
                 // Register the address before reporting, because the report causes connections to arrive.
-                if let Some(ip) = self.attached.as_ref().and_then(|attached| attached.ip) {
+                if let Some(ip) = self.network_attachment.as_ref().and_then(|attached| attached.ip)
+                {
                     node.drivers
                         .balancers
-                        .set_local(self.id.as_str(), ip, self.default_port())
+                        .register_local_task(self.container_id.as_str(), ip, self.default_port())
                         .await;
                 }
                 self.monitor_started().await;
@@ -286,8 +295,9 @@ impl TaskSupervisor {
         }
     }
 
-    /// Returns whether a volume has a pending resize that only this container blocks. Some kernels refuse to grow a
-    /// mounted file system, and the slot's previous container has exited by now.
+    /// Returns whether a volume has a pending resize that only this container's mount blocks. Some kernels refuse to
+    /// grow a mounted file system. The slot's previous container has exited by now, so removing this container lets the
+    /// resize proceed.
     async fn has_pending_resize(&self) -> bool {
         let exclusive = self.mount_refs.iter().filter(|mount_ref| mount_ref.is_exclusive());
         let dirs: Vec<PathBuf> =
@@ -300,7 +310,7 @@ impl TaskSupervisor {
 
     /// Removes the container, so that its volumes are resized before it is created again.
     async fn remove_for_resize(&mut self) {
-        self.is_recreated = true;
+        self.was_recreated_for_resize = true;
         // Update the record first, or a worker that restarts in between would report the container as vanished.
         self.record.created = false;
         self.write_record().await;
@@ -316,17 +326,20 @@ impl TaskSupervisor {
 
     /// Lets other containers join this container's network, if it has its own.
     pub(super) fn register_network(&self) {
-        let (Some(assignment), Some(attached)) = (&self.assignment, &self.attached) else { return };
+        let (Some(assignment), Some(attached)) = (&self.assignment, &self.network_attachment)
+        else {
+            return;
+        };
         if !assignment.spec.container.options.lacks_cluster_network() {
             let (service, slot) = (assignment.service_name.clone(), assignment.slot);
-            let owner = NetworkOwner { service, slot, attached: attached.clone() };
-            self.shared.shared_networks.register(self.task, owner);
+            let owner = NetworkOwner { service, slot, attachment: attached.clone() };
+            self.context.shared_networks.register(self.task, owner);
         }
     }
 
     async fn fail_start(&mut self, error: &(dyn StdError + Send + Sync + 'static)) {
         // A container that never ran has no output to retain.
-        match self.node.drivers.runtime.remove(&self.id, true).await {
+        match self.node.drivers.runtime.remove(&self.container_id, true).await {
             Ok(()) => self.facts.container = ContainerPhase::Absent,
             Err(error) => {
                 let error = &error as &dyn StdError;
@@ -350,10 +363,14 @@ impl TaskSupervisor {
             published: port.published,
             target: port.target,
             protocol: mesh_protocol(port.protocol),
-            source: mesh_source(port.source),
+            source: client_address_mode(port.source),
         };
         let ports: Vec<HostPort> = ports.iter().map(to_host_port).collect();
-        self.node.drivers.balancers.open_host_ports(self.id.as_str(), &ports, keep_retrying).await
+        self.node
+            .drivers
+            .balancers
+            .open_host_ports(self.container_id.as_str(), &ports, keep_retrying)
+            .await
     }
 
     /// Reports that the task cannot start on this node. The managers decide whether and where to retry.
@@ -368,7 +385,7 @@ impl TaskSupervisor {
     ) {
         let task_exit = TaskExit::rejected_in_preparation(reason, cause);
         tracing::info!(error = task_exit.error.as_deref(), "task rejected");
-        self.finish(task_exit, unix_time_ms()).await;
+        self.release_and_report(task_exit, unix_time_ms()).await;
     }
 }
 

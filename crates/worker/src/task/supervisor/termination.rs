@@ -28,9 +28,9 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl TaskSupervisor {
     pub(super) async fn await_withdrawal(&mut self) {
-        let (node, shared) = (self.node.clone(), self.shared.clone());
+        let (node, shared) = (self.node.clone(), self.context.clone());
         self.probe_runner = None;
-        node.drivers.balancers.close_host_ports(self.id.as_str()).await;
+        node.drivers.balancers.close_host_ports(self.container_id.as_str()).await;
         // Use the last known assignment, even if the task has been unassigned since.
         let version = self.assignment.as_ref().map_or(0, |assignment| assignment.withdrawn_version);
         // Clients reach the task through a published port or by DNS name.
@@ -45,7 +45,7 @@ impl TaskSupervisor {
                 // An error means that the worker is shutting down.
                 let _ = confirmed.await;
             };
-            let id = self.id.clone();
+            let id = self.container_id.clone();
             tokio::select! {
                 () = withdrawn => {}
                 () = tokio::time::sleep(WITHDRAWAL_TIMEOUT) => {
@@ -55,7 +55,7 @@ impl TaskSupervisor {
                 result = node.drivers.runtime.wait(&id) => return self.handle_exit(result).await,
             }
         }
-        self.facts.withdrawn = true;
+        self.facts.removed_from_balancers = true;
     }
 
     /// Gives open connections time to finish after new ones have stopped arriving. Every connection to the task passes
@@ -72,14 +72,14 @@ impl TaskSupervisor {
                 0 => (DEFAULT_DRAIN_TIMEOUT, REQUEST_DRAIN_TIMEOUT - DEFAULT_DRAIN_TIMEOUT),
                 timeout_ms => (Duration::from_millis(timeout_ms), Duration::ZERO),
             };
-            let id = self.id.clone();
+            let id = self.container_id.clone();
             let timed_out = async {
                 tokio::time::sleep(timeout).await;
-                let requests_done = node.drivers.balancers.requests_drained(id.as_str());
+                let requests_done = node.drivers.balancers.wait_requests_drained(id.as_str());
                 let _ = tokio::time::timeout(request_timeout, requests_done).await;
             };
             tokio::select! {
-                () = node.drivers.balancers.drained(id.as_str()) => {}
+                () = node.drivers.balancers.wait_drained(id.as_str()) => {}
                 // Clients may keep idle connections open forever.
                 () = timed_out => {
                     tracing::debug!(?timeout, "connections are still open");
@@ -95,7 +95,7 @@ impl TaskSupervisor {
         self.probe_runner = None;
         let (signal, grace) = self.stop_config;
         let grace = self.cap_grace_period(grace);
-        if grace.is_zero() && self.is_cut_off() {
+        if grace.is_zero() && self.is_stop_after_expired() {
             return self.kill().await;
         }
         tracing::debug!(%signal, ?grace, "stopping");
@@ -104,15 +104,15 @@ impl TaskSupervisor {
         self.stop_deadline = Some(Instant::now() + grace);
     }
 
-    /// Limits the grace period of a task that is cut off to the time remaining until the managers assume that it has
-    /// stopped. A suspended host or a stopped worker may have used up that time.
+    /// Shortens the grace period after the `stop-after` timeout has expired, so that the task has stopped by the time
+    /// the managers assume it has. A suspended host or a stopped worker may already have used up that time.
     fn cap_grace_period(&self, grace: Duration) -> Duration {
-        if !self.is_cut_off() {
+        if !self.is_stop_after_expired() {
             return grace;
         }
         let drain_ms = self.assignment.as_ref().map_or(0, |task| task.spec.drain_timeout_ms);
         let before_stop = Duration::from_millis(self.stop_after_ms().saturating_add(drain_ms));
-        let elapsed = Duration::from_millis(self.shared.contact.elapsed_ms());
+        let elapsed = Duration::from_millis(self.context.manager_contact.elapsed_ms());
         grace.min(before_stop.saturating_add(grace).saturating_sub(elapsed))
     }
 
@@ -125,8 +125,10 @@ impl TaskSupervisor {
 
     async fn send_signal(&mut self, signal: Signal) {
         let node = self.node.clone();
-        let sent = node.drivers.runtime.signal(&self.id, signal);
-        if let Err(error) = node.health.track_call(format!("signal to {}", self.id), sent).await {
+        let sent = node.drivers.runtime.signal(&self.container_id, signal);
+        if let Err(error) =
+            node.health.track_call(format!("signal to {}", self.container_id), sent).await
+        {
             tracing::warn!(%signal, error = &error as &dyn std::error::Error, "failed to send the signal");
             self.inspect_container().await;
         }
@@ -146,7 +148,8 @@ impl TaskSupervisor {
                 // during or shortly before the host's shutdown.
                 let powered_off =
                     is_consistent_with_power_off(exit) && self.record.host_has_rebooted();
-                let halted = powered_off || self.node.data.halted_marker(self.id.as_str()).exists();
+                let halted = powered_off
+                    || self.node.data.halted_marker(self.container_id.as_str()).exists();
                 let task_exit = TaskExit::from_exit(exit, stop_requested, halted, self.started);
                 let (signal, grace) = self.stop_config;
                 let was_killed =
@@ -156,8 +159,12 @@ impl TaskSupervisor {
                 } else {
                     task_exit
                 };
-                let unanswered =
-                    self.node.drivers.balancers.unanswered_connections(self.id.as_str()).await;
+                let unanswered = self
+                    .node
+                    .drivers
+                    .balancers
+                    .unanswered_connections(self.container_id.as_str())
+                    .await;
                 let task_exit = if stop_requested {
                     task_exit.with_unanswered_connections(unanswered)
                 } else {
@@ -167,23 +174,24 @@ impl TaskSupervisor {
             }
             (None, None) => (TaskExit::stopped_on_request(), unix_time_ms()),
         };
-        self.finish(task_exit, at_ms).await;
+        self.release_and_report(task_exit, at_ms).await;
     }
 
     /// Releases the task's ports and mounts and reports its final state. The report is persisted, so that a restarted
     /// worker reports the same state.
-    pub(super) async fn finish(&mut self, task_exit: TaskExit, at_ms: u64) {
+    pub(super) async fn release_and_report(&mut self, task_exit: TaskExit, at_ms: u64) {
         self.probe_runner = None;
         self.listener_wait = None;
-        self.node.drivers.balancers.close_host_ports(self.id.as_str()).await;
-        self.node.drivers.balancers.remove_local(self.id.as_str()).await;
+        self.node.drivers.balancers.close_host_ports(self.container_id.as_str()).await;
+        self.node.drivers.balancers.unregister_local_task(self.container_id.as_str()).await;
         self.release_mounts().await;
-        self.shared.volumes.attachments.detach(self.task);
-        self.shared.shared_networks.unregister(self.task);
+        self.context.volumes.attachments.detach(self.task);
+        self.context.shared_networks.unregister(self.task);
         let disk_full = task_exit.is_failure() && disk::is_full(self.node.data.root());
         let task_exit = if disk_full { task_exit.with_full_disk() } else { task_exit };
         let message = self.final_message(task_exit.state);
-        let mut report = StatusMessage::attach(message, task_exit.into_report(self.task, at_ms));
+        let mut report =
+            StatusMessage::add_to_report(message, task_exit.into_report(self.task, at_ms));
         report.conditions.failure = self.record.failure.filter(|_| report.error.is_some());
         tracing::info!(
             state = %report.state, error = report.error.as_deref(), exit_code = report.exit_code,
@@ -194,11 +202,11 @@ impl TaskSupervisor {
         self.record.ended = Some(report.clone());
         if report.exit_code.is_some() {
             // The runtime retains the exit status, so it is safe to report before persisting.
-            self.shared.outbox.put(report, ReportUrgency::Immediate);
+            self.context.outbox.put(report, ReportUrgency::Immediate);
             self.write_record().await;
         } else {
             self.write_record().await;
-            self.shared.outbox.put(report, ReportUrgency::Immediate);
+            self.context.outbox.put(report, ReportUrgency::Immediate);
         }
     }
 
@@ -208,7 +216,7 @@ impl TaskSupervisor {
             (self.node.data.clone(), self.task, std::mem::take(&mut self.mount_refs));
         self.docker_socket = None;
         let _ = cluster_daemon::run_blocking(move || {
-            crate::docker_socket::discard(&data, task);
+            crate::docker_socket::remove_sockets(&data, task);
             secrets::mounts::remove_files(&data, task);
             cluster_volume::mount::unmount(&data.volumes(), task, mount_refs);
         })
@@ -216,7 +224,8 @@ impl TaskSupervisor {
     }
 
     pub(super) async fn write_record(&self) {
-        let (record, dir): (TaskRecord, _) = (self.record.clone(), self.node.data.task(self.task));
+        let (record, dir): (TaskRecord, _) =
+            (self.record.clone(), self.node.data.task_dir(self.task));
         let written = cluster_daemon::run_blocking(move || record.store(&dir)).await;
         let error: &dyn std::error::Error = match &written {
             Ok(Ok(())) => return,
@@ -228,9 +237,9 @@ impl TaskSupervisor {
 
     pub(super) async fn remove_container(&mut self) {
         let node = self.node.clone();
-        self.shared.forwarding.retain_log(self.task, self.assignment.as_deref()).await;
-        let removed = node.drivers.runtime.remove(&self.id, true);
-        match node.health.track_call(format!("remove of {}", self.id), removed).await {
+        self.context.log_forwarder.retain_log(self.task, self.assignment.as_deref()).await;
+        let removed = node.drivers.runtime.remove(&self.container_id, true);
+        match node.health.track_call(format!("remove of {}", self.container_id), removed).await {
             Ok(()) => self.facts.container = ContainerPhase::Absent,
             Err(error) => {
                 tracing::warn!(
@@ -243,9 +252,9 @@ impl TaskSupervisor {
     }
 
     pub(super) async fn detach_network(&mut self) {
-        match self.node.drivers.network.detach(self.id.as_str()).await {
+        match self.node.drivers.network.detach(self.container_id.as_str()).await {
             Ok(()) => {
-                self.attached = None;
+                self.network_attachment = None;
                 self.facts.attached = false;
             }
             Err(error) => {
@@ -259,7 +268,7 @@ impl TaskSupervisor {
     }
 
     pub(super) async fn remove_task_dir(&mut self) {
-        let dir = self.node.data.task(self.task);
+        let dir = self.node.data.task_dir(self.task);
         let removed = cluster_daemon::run_blocking(move || std::fs::remove_dir_all(dir)).await;
         match removed {
             Ok(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => {

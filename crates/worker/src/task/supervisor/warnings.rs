@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::TaskSupervisor;
 use crate::task::container::UNKNOWN_SIGNAL_LABEL;
-use crate::task::ports::describe_closed;
+use crate::task::ports::describe_closed_ports;
 use crate::task::status::StatusMessage;
 
 /// Delay before the first check. Most programs are listening by then.
@@ -37,7 +37,7 @@ pub(super) struct WarningState {
 impl TaskSupervisor {
     /// Schedules the first check for a container that is now running.
     pub(super) fn start_warning_checks(&mut self) {
-        let (next_check, ports) = (Instant::now() + INITIAL_DELAY, self.served_ports());
+        let (next_check, ports) = (Instant::now() + INITIAL_DELAY, self.traffic_ports());
         self.warnings =
             Some(WarningState { next_check, started: Instant::now(), message: None, ports });
     }
@@ -45,7 +45,7 @@ impl TaskSupervisor {
     /// Schedules an immediate check if the task's ports have changed. A user who has just changed a route expects
     /// prompt feedback about its port.
     pub(super) fn recheck_changed_ports(&mut self) {
-        let ports = self.served_ports();
+        let ports = self.traffic_ports();
         if let Some(warnings) = &mut self.warnings
             && warnings.ports != ports
         {
@@ -59,7 +59,7 @@ impl TaskSupervisor {
     }
 
     /// Returns the container ports to which clients are routed.
-    pub(super) fn served_ports(&self) -> Vec<u16> {
+    pub(super) fn traffic_ports(&self) -> Vec<u16> {
         let Some(assignment) = &self.assignment else { return Vec::new() };
         // UDP ports are skipped, because it is not observable whether a program receives datagrams.
         let tcp_ports = assignment
@@ -78,7 +78,7 @@ impl TaskSupervisor {
 
     pub(super) async fn check_warnings(&mut self) {
         // A stopping task closes its ports, which is not a fault.
-        if !self.is_active() {
+        if !self.is_running_and_not_stopping() {
             self.warnings
                 .iter_mut()
                 .for_each(|state| state.next_check = Instant::now() + LONG_INTERVAL);
@@ -93,16 +93,16 @@ impl TaskSupervisor {
 
     pub(super) async fn update_warning(&mut self) {
         let Some(mut warnings) = self.warnings.take() else { return };
-        warnings.ports = self.served_ports();
+        warnings.ports = self.traffic_ports();
         let targets = self.assignment.as_ref().map_or(&[][..], |task| &task.target_ports);
         let closed = match self.closed_ports(&warnings.ports).await {
-            Ok(closed) => describe_closed(&closed, targets, self.default_port()),
+            Ok(closed) => describe_closed_ports(&closed, targets, self.default_port()),
             Err(error) => Some(StatusMessage::plain(format!(
                 "failed to list the container's sockets: {error}"
             ))),
         };
         let has_closed_port = closed.is_some();
-        let stats = self.stats().await;
+        let stats = self.container_stats().await;
         let signal = self.labels.get(UNKNOWN_SIGNAL_LABEL).map(|signal| {
             format!(
                 "the image's stop signal {signal} is unknown, so SIGTERM is sent: --stop-signal names another"
@@ -133,9 +133,10 @@ impl TaskSupervisor {
         self.warnings = Some(warnings);
     }
 
-    pub(super) async fn stats(&self) -> Option<ContainerStats> {
-        let stats = self.node.drivers.runtime.stats(Some(&self.id));
-        let stats = self.node.health.track_call(format!("stats of {}", self.id), stats).await;
+    pub(super) async fn container_stats(&self) -> Option<ContainerStats> {
+        let stats = self.node.drivers.runtime.stats(Some(&self.container_id));
+        let stats =
+            self.node.health.track_call(format!("stats of {}", self.container_id), stats).await;
         // Ignore errors: if the container has exited in the meantime, its exit status is more informative.
         stats.ok()?.into_iter().next()
     }

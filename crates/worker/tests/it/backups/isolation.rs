@@ -1,7 +1,7 @@
 //! Clients cannot reach a task while its dump is restored.
 
 use cluster_pb::types::v1 as types;
-use cluster_volume::backup::isolation::ensure;
+use cluster_volume::backup::isolation::ensure_isolated;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -76,11 +76,12 @@ fn restoring_task_accepts_only_probes_and_local_clients() {
         let backups = BackupFixture::start(&node);
         assert!(backups.run_work(restore).await.error.starts_with("it was cut off"));
         assert!(try_connect().await.is_none(), "the task stays isolated");
-        // Unlike a killed process, a dropped worker could still finish loading its firewall rules later.
-        ensure(&backups.volumes, &id(1)).await.unwrap();
+        // Wait until the firewall rules are loaded. The test only drops the worker instead of killing it, so a pending
+        // load could otherwise finish later and block the task again.
+        ensure_isolated(&backups.volumes, &id(1)).await.unwrap();
 
-        // The restore ends while the worker is down, so the new worker can find the firewall rules only through the
-        // marker.
+        // The restore ends while the worker is down. The new worker receives no isolation request, so only the marker
+        // file on disk shows that there are firewall rules to remove.
         drop(backups);
         let backups = BackupFixture::start(&node);
         backups.volumes.set_desired(pb::VolumeWork::default());
@@ -106,7 +107,7 @@ fn peers_reach_an_isolated_task() {
         let request = format!("echo peer | nc {address} {TARGET_PORT} 2>/dev/null");
         for (peers, reply) in [(vec![], ""), (vec![peer.as_str()], "peer\n")] {
             volumes.set_desired(with_isolation(&peers, pb::VolumeWork::default()));
-            ensure(&volumes, &task).await.unwrap();
+            ensure_isolated(&volumes, &task).await.unwrap();
             assert_eq!(host.shell(2, &request).await, reply);
             assert!(try_connect().await.is_none());
         }

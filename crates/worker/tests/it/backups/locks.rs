@@ -3,10 +3,10 @@
 
 use std::fs;
 
-use cluster_restic::{RepositoryTarget, ResticRepository, SnapshotLabel};
+use cluster_restic::{NewSnapshotMetadata, RepositoryTarget, ResticRepository};
 use tokio::io::{AsyncReadExt as _, repeat};
 
-use super::{BackupFixture, DIRECTORY, stored_copy};
+use super::{BackupFixture, PLAIN_DIR, stored_copy};
 use crate::real_host::with_real_host;
 
 #[test]
@@ -14,11 +14,11 @@ fn shared_lock_postpones_retention_but_backup_succeeds() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
-        fs::write(backups.open_copy(1, DIRECTORY).join("file"), "rows").unwrap();
+        fs::write(backups.mount_copy(1, PLAIN_DIR).join("file"), "rows").unwrap();
         let back_up = async |ticket| {
             assert_eq!(
                 backups
-                    .run_backup(backups.backup_request(ticket, stored_copy(1, DIRECTORY)))
+                    .run_backup(backups.backup_request(ticket, stored_copy(1, PLAIN_DIR)))
                     .await
                     .error,
                 ""
@@ -32,12 +32,13 @@ fn shared_lock_postpones_retention_but_backup_succeeds() {
             RepositoryTarget::new(&config.address, b"").unwrap(),
             &config.password,
         );
-        let label = SnapshotLabel { host: "other", method: "dump", is_set_aside: false };
+        let label = NewSnapshotMetadata { host: "other", method: "dump", is_set_aside: false };
         let while_locked = async {
             assert_eq!(back_up(2).await, 2);
             Err("cancelled".to_owned())
         };
-        // The stream exceeds a pipe's capacity, so restic has acquired its lock by the time the stream ends.
+        // `while_locked` runs when the stream ends. The stream exceeds a pipe's capacity, so restic has started
+        // reading, and holds its lock, by then.
         let storing = other.store_stream(label, "dump", repeat(0).take(1 << 20), while_locked);
         assert_eq!(Box::pin(storing).await.unwrap_err().to_string(), "cancelled");
         assert_eq!(back_up(3).await, 1);

@@ -12,14 +12,14 @@ fn log_repository(backups: &BackupFixture) -> pb::Repository {
 }
 
 /// Returns the backup requests of a set: `db` is on btrfs, and `log` is a plain directory whose task was stopped.
-fn set_members(backups: &BackupFixture, ticket: u64) -> Vec<pb::BackUpPart> {
+fn member_requests(backups: &BackupFixture, ticket: u64) -> Vec<pb::BackUpPart> {
     let db = pb::BackUpPart {
         set: vec!["db/1".into(), "log/1".into()],
         keep: Some(pb::KeepBackups { last: 5, ..Default::default() }),
         stopped: true,
         ..backups.backup_request(ticket, stored_copy(1, BTRFS))
     };
-    let (from, repository) = (stored_copy(2, DIRECTORY), Some(log_repository(backups)));
+    let (from, repository) = (stored_copy(2, PLAIN_DIR), Some(log_repository(backups)));
     vec![db.clone(), pb::BackUpPart { ticket: ticket + 1, from, repository, ..db }]
 }
 
@@ -41,12 +41,12 @@ fn members_share_timestamp_and_restore_skips_incomplete_set() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
-        let dirs = [backups.open_copy(1, BTRFS), backups.open_copy(2, DIRECTORY)];
+        let dirs = [backups.mount_copy(1, BTRFS), backups.mount_copy(2, PLAIN_DIR)];
         for (ticket, rows) in [(10, "first"), (20, "second")] {
             for dir in &dirs {
                 fs::write(dir.join("file"), rows).unwrap();
             }
-            assert_eq!(run_set(&backups, set_members(&backups, ticket)).await, ["", ""]);
+            assert_eq!(run_set(&backups, member_requests(&backups, ticket)).await, ["", ""]);
         }
         let db = list_backups(&backups, backups.repository()).await;
         let log = list_backups(&backups, log_repository(&backups)).await;
@@ -58,18 +58,18 @@ fn members_share_timestamp_and_restore_skips_incomplete_set() {
         assert!(snapshots.unwrap().is_empty());
 
         // Simulate the loss of the host between the two uploads.
-        let index = PathBuf::from(log_repository(&backups).address).join("snapshots");
-        let mut files = fs::read_dir(index).unwrap().flatten();
+        let snapshots_dir = PathBuf::from(log_repository(&backups).address).join("snapshots");
+        let mut files = fs::read_dir(snapshots_dir).unwrap().flatten();
         let newest = files.find(|file| file.file_name().to_string_lossy().starts_with(&log[1].id));
         fs::remove_file(newest.unwrap().path()).unwrap();
-        let mut work = backups.restore_work(30, stored_copy(3, DIRECTORY), ["", ""]);
+        let mut work = backups.restore_work(30, stored_copy(3, PLAIN_DIR), ["", ""]);
         let Some(pb::restore_part::Source::Backup(from)) = &mut work.restore[0].source else {
             panic!("the restore source must be a backup");
         };
         from.partners.insert("log/1".into(), log_repository(&backups));
         assert_eq!(backups.run_work(work).await.error, "");
         assert_eq!(fs::read(backups.copy_path(3).join("file")).unwrap(), b"first");
-        backups.close_copy(1);
+        backups.destroy_copy(1);
         host.stop_worker(scope).await;
         host
     });
@@ -80,23 +80,23 @@ fn failed_set_leaves_no_member_backup() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
-        fs::write(backups.open_copy(1, BTRFS).join("file"), "rows").unwrap();
+        fs::write(backups.mount_copy(1, BTRFS).join("file"), "rows").unwrap();
         // The second member is larger than the disk of its repository.
         let mut random = fs::File::open("/dev/urandom").unwrap().take(ONE_PACK_MIB << 20);
-        let mut file = fs::File::create(backups.open_copy(2, DIRECTORY).join("file")).unwrap();
+        let mut file = fs::File::create(backups.mount_copy(2, PLAIN_DIR).join("file")).unwrap();
         io::copy(&mut random, &mut file).unwrap();
-        let disk = backups.open_copy(3, EXT4);
+        let disk = backups.mount_copy(3, EXT4);
         std::os::unix::fs::symlink(disk, log_repository(&backups).address).unwrap();
 
-        let mut open_requests = set_members(&backups, 10);
+        let mut open_requests = member_requests(&backups, 10);
         open_requests.iter_mut().for_each(|item| item.set_work(Work::Open));
         assert_eq!(run_set(&backups, open_requests).await, ["", ""]);
-        let errors = run_set(&backups, set_members(&backups, 20)).await;
+        let errors = run_set(&backups, member_requests(&backups, 20)).await;
         assert!(errors.iter().all(|error| error.contains("enlarge the target")), "{errors:?}");
-        let errors = run_set(&backups, set_members(&backups, 30)[..1].to_vec()).await;
+        let errors = run_set(&backups, member_requests(&backups, 30)[..1].to_vec()).await;
         assert!(errors[0].contains("called off"), "{errors:?}");
         assert_eq!(backups.list_backups().await, []);
-        [1, 3].into_iter().for_each(|epoch| backups.close_copy(epoch));
+        [1, 3].into_iter().for_each(|epoch| backups.destroy_copy(epoch));
         host.stop_worker(scope).await;
         host
     });

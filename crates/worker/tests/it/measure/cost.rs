@@ -63,9 +63,10 @@ fn stats_for_200_containers_stay_within_cpu_budget() {
         let baseline = cpu_percent(run.as_mut(), PHASE_DURATION, async || ()).await;
         let scraped =
             cpu_percent(run.as_mut(), SCRAPE_INTERVAL, async || drop(stats.render().await)).await;
-        let watched =
-            cpu_percent(run.as_mut(), WATCH_INTERVAL, async || stats.watch_for(SAMPLE_INTERVAL))
-                .await;
+        let watched = cpu_percent(run.as_mut(), WATCH_INTERVAL, async || {
+            stats.sample_faster_for(SAMPLE_INTERVAL)
+        })
+        .await;
         println!("| {CONTAINERS} containers | % of a core | target |\n| --- | --- | --- |");
         println!("| a round every {SAMPLE_INTERVAL:?} | {baseline:.2} | 0.5 |");
         println!("| the same, and /metrics every {SCRAPE_INTERVAL:?} | {scraped:.2} | |");

@@ -36,9 +36,9 @@ pub fn assert_promtool_accepts(text: &str) {
     let stderr = String::from_utf8_lossy(&output.stderr);
     // Exit code 3 means that the input was parsed and has lint warnings.
     assert!(matches!(output.status.code(), Some(0 | 3)), "{stderr}");
-    let inherited = ["node_memory_", "node_netstat_", "node_sockstat_", "node_entropy_"];
+    let adopted_prefixes = ["node_memory_", "node_netstat_", "node_sockstat_", "node_entropy_"];
     for warning in stderr.lines().filter(|line| !line.is_empty()) {
-        assert!(inherited.iter().any(|prefix| warning.starts_with(prefix)), "{warning}");
+        assert!(adopted_prefixes.iter().any(|prefix| warning.starts_with(prefix)), "{warning}");
     }
 }
 
@@ -99,7 +99,7 @@ fn host_metrics_match_node_exporter() {
                 panic!("node-exporter has no {series}");
             };
             let (low, high) = (before.min(*after), before.max(*after));
-            let slack = match our_types[name] {
+            let tolerance = match our_types[name] {
                 _ if CONSTANT_GAUGES.contains(&name) => 0.0,
                 // The kernel's `iowait` counter may decrease slightly in favor of `idle`.
                 "counter" => 0.5,
@@ -112,7 +112,7 @@ fn host_metrics_match_node_exporter() {
                 _ => f64::INFINITY,
             };
             assert!(
-                (low - slack..=high + slack).contains(value),
+                (low - tolerance..=high + tolerance).contains(value),
                 "{series} {value}: {low} to {high}"
             );
             compared += 1;

@@ -73,7 +73,7 @@ impl BenchCluster {
             &listen,
         ]);
         let mut manager = Box::pin(RunningManager::start(cli, &host)).await?;
-        Box::pin(manager.participate()).await?;
+        Box::pin(manager.join_and_start_loops()).await?;
         sleep(5 * SECOND).await;
         let admin = Context::load(&directory.join("admin.json"))?;
         let control = AdminAccess::new(&admin, vec![ADDRESS.to_string()], &host.net)?.control(0)?;
@@ -264,7 +264,7 @@ impl BenchCluster {
             }
         }
         for change in changes {
-            Box::pin(context.change_data(change)).await?;
+            Box::pin(context.propose_data_change(change)).await?;
         }
         Ok(())
     }

@@ -36,7 +36,7 @@ pub fn open(cluster: &BenchCluster, backups: usize) -> Result<JoinSet<Result<()>
             cluster_id: stored.id.to_string(),
         };
         let identity = TlsIdentity::new(ca.issue(&subject, now_unix(), DEFAULT_VALIDITY)?)?;
-        let tls = TlsClient::manager(&identity.with_transport(&cluster.net));
+        let tls = TlsClient::for_any_manager(&identity.with_transport(&cluster.net));
         sessions.spawn(run_session(
             connect_lazy(&ADDRESS.to_string(), &tls, &ChannelOptions::default())?,
             backups,

@@ -265,8 +265,8 @@ pub(super) fn docker_paths(
     let mut options = LabOptions { managers: 1, workers: 1, ..LabOptions::new(name, bin_dir) };
     // Pass `PATH` on, so that the nodes find the same Docker binaries as this process.
     options.env.extend(std::env::var("PATH").map(|path| ("PATH".to_owned(), path)));
-    Lab::remove_in(&options.base, name)?;
-    let lab = Lab::up_machines(&options, |machine| docker::daemon_argv(name, machine))?;
+    Lab::remove_in(&options.labs_dir, name)?;
+    let lab = Lab::up_hosts_only(&options, |machine| docker::daemon_argv(name, machine))?;
     for node in [PLAIN_NODE, DOCKER_WORKER] {
         retry("dockerd to respond", || docker::run_cli(&lab, node, &["info"]))?;
         let archive = archive.display().to_string();

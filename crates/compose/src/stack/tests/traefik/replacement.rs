@@ -22,9 +22,9 @@ secrets: {token: {environment: TOKEN}}
 fn stack_for_cluster(text: &str, services: &[pb::Service], prunes: bool) -> Stack {
     let variables = |_: &str| Some("t0".to_owned());
     let context = StackContext {
-        variables: &variables,
-        services,
-        prunes,
+        lookup_variable: &variables,
+        deployed_services: services,
+        prunes_services: prunes,
         ..default_context(Path::new("/nonexistent"))
     };
     read_text(text, &context).unwrap()

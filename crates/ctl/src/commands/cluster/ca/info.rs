@@ -12,7 +12,7 @@ use crate::text::format_rfc3339;
 #[derive(Debug, clap::Args)]
 pub struct CaInfoArgs {
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 #[derive(Serialize)]
@@ -81,12 +81,12 @@ impl From<GetSecurityResponse> for CaView {
 }
 
 pub async fn run(args: &CaInfoArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let request = GetSecurityRequest { stale: args.show.stale };
+    let request = GetSecurityRequest { stale: args.output_args.stale };
     let view = CaView::from(invocation.client()?.get_security(request).await?);
-    if args.show.quiet {
-        return invocation.printer.data(&view.ca_digest);
+    if args.output_args.quiet {
+        return invocation.printer.print_line(&view.ca_digest);
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
     let rotated_at = match view.ca_rotated_at_ms {
@@ -104,19 +104,22 @@ pub async fn run(args: &CaInfoArgs, invocation: &mut Invocation) -> Result<(), E
         ("change", progress),
         (
             "certificates",
-            format!("live for {}", duration::exact(view.cert_validity_s.saturating_mul(1000))),
+            format!(
+                "live for {}",
+                duration::format_exact(view.cert_validity_s.saturating_mul(1000))
+            ),
         ),
         ("autolock", if view.autolock { "on" } else { "off" }.to_owned()),
         ("removed", format!("{} nodes are refused", view.removed_nodes)),
     ]);
     let missing = view.rotation.map(|rotation| rotation.missing).unwrap_or_default();
     if missing.is_empty() {
-        return invocation.printer.raw(text.to_string().as_bytes());
+        return invocation.printer.write_stdout(text.to_string().as_bytes());
     }
     let mut table = Table::new(["MISSING", "ID", "ROLE", "STATE", "WAITED FOR"]);
     for node in missing {
         let waited_for = if node.waited_for { "yes" } else { "no" }.to_owned();
         table.row([node.name, node.id, node.role, node.state, waited_for]);
     }
-    invocation.printer.raw(format!("{text}\n{table}").as_bytes())
+    invocation.printer.write_stdout(format!("{text}\n{table}").as_bytes())
 }

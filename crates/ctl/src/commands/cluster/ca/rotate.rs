@@ -69,13 +69,13 @@ pub async fn run(args: &CaRotateArgs, invocation: &mut Invocation) -> Result<(),
              `context create NAME`; import copies of admin.json again from a manager's folder",
         );
     }
-    invocation.printer.data(&digest)
+    invocation.printer.print_line(&digest)
 }
 
 /// Returns a warning that lists the contexts that must be renewed. It is printed before the rotation starts, because
 /// the old CA is usually removed within seconds.
 async fn renewal_warning(client: &mut Client) -> String {
-    // Managers of earlier releases cannot list users, so an error counts as an empty list.
+    // Managers of earlier releases cannot list users, so an error is treated as an empty user list.
     let users = client.list_users(ListUsersRequest { stale: false }).await;
     let current_user =
         LeafCertificate::from_pem(&client.context().chain_pem).ok().and_then(|leaf| leaf.user);
@@ -100,17 +100,17 @@ async fn renewal_warning(client: &mut Client) -> String {
 /// Polls the rotation and prints its progress until it completes.
 async fn wait_for_rotation(args: &CaRotateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
-    let mut last: Option<CaRotation> = None;
+    let mut last_rotation: Option<CaRotation> = None;
     let mut last_progress_at = Instant::now();
     loop {
         let response = client.get_security(GetSecurityRequest { stale: false }).await?;
         let Some(rotation) = response.rotation else { return Ok(()) };
-        if last.as_ref() != Some(&rotation) {
+        if last_rotation.as_ref() != Some(&rotation) {
             last_progress_at = Instant::now();
             if !args.quiet {
                 invocation.printer.message(&progress_line(&rotation));
             }
-            last = Some(rotation);
+            last_rotation = Some(rotation);
         } else if last_progress_at.elapsed() > args.wait_timeout {
             let message = format!("the CA rotation is waiting: {}", progress_line(&rotation));
             return Err(Error::timed_out(message).hint(

@@ -22,7 +22,7 @@ pub struct SnapshotInspectArgs {
     output: OutputFormat,
 }
 
-const UNKNOWN_COUNT: &str = "only a newer clusterctl can tell";
+const UNKNOWN_COUNT_TEXT: &str = "only a newer clusterctl can tell";
 
 /// JSON output for a snapshot file. Its fields are stable for scripts, like the views of other objects.
 #[derive(Serialize)]
@@ -88,7 +88,7 @@ pub fn run(args: &SnapshotInspectArgs, invocation: &mut Invocation) -> Result<()
         return invocation.printer.json(&view);
     }
     let count =
-        |value: Option<usize>| value.map_or_else(|| UNKNOWN_COUNT.into(), |n| n.to_string());
+        |value: Option<usize>| value.map_or_else(|| UNKNOWN_COUNT_TEXT.into(), |n| n.to_string());
     let text = format_pairs(&[
         ("file", format!("{}, {}, whole", view.file, format_bytes(view.bytes))),
         ("cluster", format!("{} (id {})", view.cluster_name, view.cluster_id)),
@@ -105,5 +105,5 @@ pub fn run(args: &SnapshotInspectArgs, invocation: &mut Invocation) -> Result<()
     for manager in view.managers {
         table.row([manager.name, manager.id, manager.address]);
     }
-    invocation.printer.raw(format!("{text}\n{table}").as_bytes())
+    invocation.printer.write_stdout(format!("{text}\n{table}").as_bytes())
 }

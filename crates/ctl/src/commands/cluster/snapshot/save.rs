@@ -72,7 +72,7 @@ pub async fn run(args: &SnapshotSaveArgs, invocation: &mut Invocation) -> Result
     if args.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
-    invocation.printer.data(&view.file)?;
+    invocation.printer.print_line(&view.file)?;
     let summary = match (view.services, view.tasks, view.workers) {
         (Some(services), Some(tasks), Some(workers)) => {
             format!("{services} services, {tasks} tasks, {workers} workers")
@@ -120,7 +120,7 @@ async fn download(
         .mode(0o600)
         .open(path)
         .map_err(io_error("make", path))?;
-    let (mut received, mut reported) = (0u64, 0u64);
+    let (mut received_bytes, mut reported_bytes) = (0u64, 0u64);
     loop {
         let next = tokio::time::timeout(timeout, stream.message()).await;
         let part = match next {
@@ -134,16 +134,18 @@ async fn download(
         match part {
             Some(Part::Chunk(chunk)) => {
                 file.write_all(&chunk).map_err(io_error("write", path))?;
-                received += chunk.len() as u64;
-                if received >= reported + PROGRESS_INTERVAL_BYTES {
-                    reported = received;
-                    invocation.printer.message(&format!("{} saved", format_bytes(received)));
+                received_bytes += chunk.len() as u64;
+                if received_bytes >= reported_bytes + PROGRESS_INTERVAL_BYTES {
+                    reported_bytes = received_bytes;
+                    invocation.printer.message(&format!("{} saved", format_bytes(received_bytes)));
                 }
             }
-            Some(Part::Sum(total)) if total.bytes == received => break,
+            Some(Part::Sum(total)) if total.bytes == received_bytes => break,
             Some(Part::Sum(total)) => {
-                let message =
-                    format!("only {received} of {} bytes of the snapshot arrived", total.bytes);
+                let message = format!(
+                    "only {received_bytes} of {} bytes of the snapshot arrived",
+                    total.bytes
+                );
                 return Err(Error::unreachable(message));
             }
             None => return Err(Error::unreachable("the snapshot ended before it was complete")),

@@ -37,7 +37,7 @@ impl DataSettingsArgs {
     }
 }
 
-pub async fn update(
+pub async fn update_volume_settings(
     request: UpdateDataSettingsRequest,
     client: &mut Client,
     printer: &mut Printer,

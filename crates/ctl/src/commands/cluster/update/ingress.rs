@@ -7,7 +7,7 @@ use cluster_pb::control::v1::update_ingress_settings_request::List;
 use cluster_pb::control::v1::{AcmeBinding, UpdateIngressSettingsRequest};
 use cluster_values::constraint::constraint;
 use cluster_values::route::ip_range;
-use cluster_wire::error::split_field;
+use cluster_wire::error::split_field_error;
 
 use crate::flags::{bool_parser, read_pem, read_text_file};
 
@@ -75,9 +75,9 @@ impl IngressSettingsArgs {
                 .map(|key| AcmeBinding { key_id: key_id.clone(), hmac_key: key.trim().into() }),
         });
         let request = UpdateIngressSettingsRequest {
-            trusted_proxies: list_update("--trusted-proxy", &self.trusted_proxy)?,
+            trusted_proxies: to_list_update("--trusted-proxy", &self.trusted_proxy)?,
             proxy_protocol: self.proxy_protocol,
-            nodes: list_update("--ingress-nodes", &self.ingress_nodes)?,
+            nodes: to_list_update("--ingress-nodes", &self.ingress_nodes)?,
             acme_directory: empty_if(&self.acme_directory, "production"),
             acme_email: empty_if(&self.acme_email, NONE),
             acme_profile: empty_if(&self.acme_profile, NONE),
@@ -90,7 +90,7 @@ impl IngressSettingsArgs {
 
 /// Rewrites a manager's validation error to name the flag instead of the request field.
 pub fn with_flag_name(error: Error) -> Error {
-    let Some((field, problem)) = split_field(&error.message) else { return error };
+    let Some((field, problem)) = split_field_error(&error.message) else { return error };
     let flag = match field.split(['.', '[']).next().unwrap_or_default() {
         "trusted_proxies" => "trusted-proxy".to_owned(),
         "nodes" => "ingress-nodes".to_owned(),
@@ -104,7 +104,7 @@ fn parse_or_none(text: &str, parse: fn(&str) -> Result<String, String>) -> Resul
 }
 
 /// Converts the values of a repeated flag. Returns `None` if the flag is absent, and an empty list for `none`.
-fn list_update(flag: &str, values: &[String]) -> Result<Option<List>, Error> {
+fn to_list_update(flag: &str, values: &[String]) -> Result<Option<List>, Error> {
     match values {
         [] => Ok(None),
         [only] if only == NONE => Ok(Some(List::default())),

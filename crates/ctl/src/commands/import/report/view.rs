@@ -7,7 +7,7 @@ use cluster_import::migration::progress::{MigrationPhase, MigrationProgress, Sta
 use cluster_import::{
     Application, ApplicationKind, DockerSnapshot, Finding, Severity, SwarmStatus, files,
 };
-use cluster_input::quote::shortened;
+use cluster_input::quote::truncate_with_ellipsis;
 use serde::Serialize;
 
 use super::ImportDockerArgs;
@@ -86,7 +86,7 @@ impl ReportView {
             }
         }
         if !self.stopped.is_empty() {
-            let names = shortened(&self.stopped.join(", "), MAX_NAME_LIST_CHARS);
+            let names = truncate_with_ellipsis(&self.stopped.join(", "), MAX_NAME_LIST_CHARS);
             let _ = writeln!(text, "Stopped, and left out unless you name one: {names}.");
         }
         if let Some(unseen) = &self.unseen {
@@ -96,13 +96,13 @@ impl ReportView {
         text
     }
 
-    fn unmoved(&self) -> impl Iterator<Item = &ApplicationView> {
+    fn unmoved_applications(&self) -> impl Iterator<Item = &ApplicationView> {
         self.applications.iter().filter(|app| !app.has_moved)
     }
 
     fn summary(&self) -> String {
-        let total: usize = self.unmoved().map(|app| app.services.len()).sum();
-        match self.unmoved().map(|app| app.services_that_need_you.len()).sum() {
+        let total: usize = self.unmoved_applications().map(|app| app.services.len()).sum();
+        match self.unmoved_applications().map(|app| app.services_that_need_you.len()).sum() {
             _ if total == 0 => "Nothing runs on Docker.".to_owned(),
             0 if total == 1 => "1 of 1 service runs.".to_owned(),
             0 => format!("{total} of {total} services run."),
@@ -113,11 +113,12 @@ impl ReportView {
 
     /// Suggests the command that moves the application with the fewest problems.
     fn next_step(&self, args: &ImportDockerArgs) -> String {
-        let movable =
-            self.unmoved().filter(|app| app.findings.iter().all(|finding| !finding.blocks));
-        let Some(first) = movable
-            .min_by_key(|app| (app.count(Severity::NeedsYou), app.count(Severity::Difference)))
-        else {
+        let movable = self
+            .unmoved_applications()
+            .filter(|app| app.findings.iter().all(|finding| !finding.blocks));
+        let Some(first) = movable.min_by_key(|app| {
+            (app.count_findings(Severity::NeedsYou), app.count_findings(Severity::Difference))
+        }) else {
             return String::new();
         };
         let dir = args.dir.display().to_string();
@@ -143,7 +144,7 @@ impl ApplicationView {
         Self {
             name: application.name.clone(),
             kind: application.kind,
-            has_moved: files::has_moved(application),
+            has_moved: files::has_migration_started(application),
             is_half_moved: progress.is_some_and(|progress| progress.phase != MigrationPhase::Moved),
             services_that_need_you: services.iter().filter(needs_action).cloned().collect(),
             services,
@@ -152,24 +153,25 @@ impl ApplicationView {
         }
     }
 
-    fn count(&self, weight: Severity) -> usize {
+    fn count_findings(&self, weight: Severity) -> usize {
         self.findings.iter().filter(|finding| finding.weight == weight).count()
     }
 
     fn row(&self) -> [String; 3] {
         let total = self.services.len();
         let (run, need) = if total == 1 { ("runs", "needs") } else { ("run", "need") };
-        let verdict = match (self.services_that_need_you.len(), self.count(Severity::Difference)) {
-            _ if self.is_half_moved => "half moved; repeat --go or --back".to_owned(),
-            _ if self.has_moved => "moved; --back returns it".to_owned(),
-            (1, _) if total > 1 => "1 needs you".to_owned(),
-            (count @ 2.., _) if count < total => format!("{count} need you"),
-            _ if self.count(Severity::NeedsYou) > 0 => format!("{need} you"),
-            (_, 0) if total == 1 => "runs as it is".to_owned(),
-            (_, 0) => "run as they are".to_owned(),
-            (_, 1) => format!("{run}, 1 difference"),
-            (_, count) => format!("{run}, {count} differences"),
-        };
+        let verdict =
+            match (self.services_that_need_you.len(), self.count_findings(Severity::Difference)) {
+                _ if self.is_half_moved => "half moved; repeat --go or --back".to_owned(),
+                _ if self.has_moved => "moved; --back returns it".to_owned(),
+                (1, _) if total > 1 => "1 needs you".to_owned(),
+                (count @ 2.., _) if count < total => format!("{count} need you"),
+                _ if self.count_findings(Severity::NeedsYou) > 0 => format!("{need} you"),
+                (_, 0) if total == 1 => "runs as it is".to_owned(),
+                (_, 0) => "run as they are".to_owned(),
+                (_, 1) => format!("{run}, 1 difference"),
+                (_, count) => format!("{run}, {count} differences"),
+            };
         [self.name.clone(), format_service_count(total), verdict]
     }
 }

@@ -20,7 +20,7 @@ pub struct ConvergenceGoal {
     pub(super) min_version: u64,
     /// Minimum Raft log index. Older watch responses are ignored.
     pub(super) min_index: u64,
-    pub(super) before: ServiceBaseline,
+    pub(super) baseline: ServiceBaseline,
     /// Whether the service launches jobs on a schedule, and has no tasks of its own.
     pub(super) is_scheduled: bool,
     pub(super) is_job: bool,
@@ -32,7 +32,7 @@ pub struct ConvergenceGoal {
     /// Whether the service has routes, whose URLs are printed after the wait.
     pub(super) has_routes: bool,
     pub(super) port_baseline: PortBaseline,
-    pub(super) ignores_ports: bool,
+    pub(super) skips_port_check: bool,
     /// Warnings from the managers that have not been printed yet.
     warnings: Cell<Vec<String>>,
 }
@@ -50,7 +50,7 @@ impl ConvergenceGoal {
             name: spec.name.clone(),
             min_version: version,
             min_index: 0,
-            before: ServiceBaseline::default(),
+            baseline: ServiceBaseline::default(),
             is_scheduled: spec.job.as_ref().is_some_and(|job| job.schedule.is_some()),
             is_global: matches!(spec.mode(), Mode::Global | Mode::GlobalJob),
             is_job: matches!(spec.mode(), Mode::ReplicatedJob | Mode::GlobalJob),
@@ -58,12 +58,13 @@ impl ConvergenceGoal {
             allows_completion: false,
             has_routes: false,
             port_baseline: PortBaseline::default(),
-            ignores_ports: false,
+            skips_port_check: false,
             warnings: Cell::default(),
         }
     }
 
-    /// Defers the warnings until the wait ends, because its error may give the same reason.
+    /// Defers the managers' warnings until the wait ends, so that a warning can be omitted if the wait fails with the
+    /// same reason.
     pub fn with_warnings(self, warnings: Vec<String>) -> Self {
         Self { warnings: Cell::new(warnings), ..self }
     }
@@ -73,14 +74,14 @@ impl ConvergenceGoal {
     }
 
     /// Marks a new service as the replacement of `old`.
-    pub fn replacing(self, old: &pb::Service) -> Self {
+    pub fn with_replaced_service(self, old: &pb::Service) -> Self {
         let port_baseline = PortBaseline { published: published_ports(old), is_replacement: true };
         Self { port_baseline, ..self }
     }
 
     /// Skips the port check, for commands whose success does not depend on the service's ports.
-    pub fn ignoring_ports(self) -> Self {
-        Self { ignores_ports: true, ..self }
+    pub fn without_port_check(self) -> Self {
+        Self { skips_port_check: true, ..self }
     }
 
     /// Prints the deferred warnings, except for any whose reason `failure` repeats. Callers use this once the wait has
@@ -103,7 +104,11 @@ impl ConvergenceGoal {
         };
         let port_baseline =
             PortBaseline { published: published_ports(service), is_replacement: false };
-        Self { before, port_baseline, ..Self::for_create(service.id.clone(), &spec, version) }
+        Self {
+            baseline: before,
+            port_baseline,
+            ..Self::for_create(service.id.clone(), &spec, version)
+        }
     }
 
     /// Returns the goal of a rollout of `service` that the managers have started or are about to start.
@@ -113,7 +118,7 @@ impl ConvergenceGoal {
             &service.spec.clone().unwrap_or_default(),
             service.version,
         )
-        .ignoring_ports()
+        .without_port_check()
     }
 
     /// Counts a task that exits successfully as done.
@@ -123,17 +128,18 @@ impl ConvergenceGoal {
 
     /// Requires tasks that are already running to stay up like new tasks, because they may fail again.
     pub fn requiring_settle_time(self) -> Self {
-        Self { before: ServiceBaseline { is_unstable: true, ..self.before }, ..self }
+        Self { baseline: ServiceBaseline { settles_running_tasks: true, ..self.baseline }, ..self }
     }
 
-    /// Treats a rollout that was already paused like one that pauses during the wait.
+    /// Makes the wait fail if the rollout was already paused before it, as it does if the rollout pauses during the
+    /// wait.
     pub fn failing_if_paused(self) -> Self {
-        let rollout = self.before.rollout.as_ref();
+        let rollout = self.baseline.rollout.as_ref();
         let Some(paused) = rollout.filter(|rollout| is_paused(rollout)) else {
             return self;
         };
         let is_rollback = paused.is(RolloutKind::Rollback);
-        Self { before: ServiceBaseline { rollout: None, is_rollback, ..self.before }, ..self }
+        Self { baseline: ServiceBaseline { rollout: None, is_rollback, ..self.baseline }, ..self }
     }
 
     pub fn is_job(&self) -> bool {
@@ -142,7 +148,7 @@ impl ConvergenceGoal {
 
     pub fn for_rollback(service: &pb::Service, version: u64) -> Self {
         let goal = Self::for_update(service, version);
-        Self { before: ServiceBaseline { is_rollback: true, ..goal.before }, ..goal }
+        Self { baseline: ServiceBaseline { is_rollback: true, ..goal.baseline }, ..goal }
     }
 
     /// Returns the goal of a rollout action such as promote or resume. The action changes the service at log position
@@ -152,7 +158,7 @@ impl ConvergenceGoal {
         let is_rollback = service.rollout.as_ref().is_some_and(|r| r.is(RolloutKind::Rollback));
         Self {
             min_index: index,
-            before: ServiceBaseline { rollout: None, is_rollback, ..goal.before },
+            baseline: ServiceBaseline { rollout: None, is_rollback, ..goal.baseline },
             ..goal
         }
     }

@@ -17,7 +17,7 @@ const TAIL_LINES: u64 = 10;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Prints the last log lines of the task that [`select_task`] chooses.
-pub async fn show(service: &str, client: &mut Client, invocation: &mut Invocation) {
+pub async fn print_last_lines(service: &str, client: &mut Client, invocation: &mut Invocation) {
     let Ok(Some(lines)) = tokio::time::timeout(FETCH_TIMEOUT, fetch_lines(service, client)).await
     else {
         return;
@@ -47,7 +47,8 @@ async fn fetch_lines(service: &str, client: &mut Client) -> Option<Vec<control::
     Some(lines)
 }
 
-/// Returns whether the task's program ran. A task that never passed its probes has no start time.
+/// Returns whether the task's program ran. The state is checked too, because a task that never passed its probes has no
+/// start time.
 pub(super) fn has_started(task: &pb::Task) -> bool {
     task.started_at_ms > 0
         || task.is_any(&[ObservedState::Starting, ObservedState::Failed, ObservedState::Complete])

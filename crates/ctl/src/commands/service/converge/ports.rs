@@ -1,7 +1,8 @@
 //! Verifies that a converged service listens on the target ports of its routes and published ports.
 //!
-//! Routes and published ports change without a rollout, and a first task has no predecessor, so rollout gates do not
-//! cover these cases. The workers are queried directly, because a task's status may predate the change.
+//! A rollout checks these ports on each new task, but that is not enough: routes and published ports change without a
+//! rollout, and the first task of a service replaces no other task. The workers are queried directly, because a task's
+//! status may predate the change.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -21,11 +22,12 @@ use crate::output::Printer;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Default timeout for a port to open. It equals the default progress deadline, which limits rollout gates. It also
-/// applies if another port is open, because programs such as a JVM open a management port long before they serve.
-const START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// Default timeout for a port to open, equal to the default progress deadline of a rollout. The full timeout applies
+/// even if the task already listens on another port, because programs such as a JVM open a management port long before
+/// they serve requests.
+const PORT_OPEN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Maximum number of tasks that are checked. Replicas are identical, except that standby replicas may not listen.
-const SAMPLE_SIZE: usize = 16;
+const MAX_CHECKED_TASKS: usize = 16;
 
 /// The service's ports before the change. The default suits a new or unchanged service.
 #[derive(Default)]
@@ -78,7 +80,7 @@ pub async fn verify_ports(
                     format!("service {name} is not reachable: {}", one_line(&port.message));
                 let hint = "the service keeps its new settings; correct the port or the program, or allow a slow start \
                             with --wait-timeout";
-                last_cause.insert((Error::refused(message).hint(hint), START_TIMEOUT)).clone()
+                last_cause.insert((Error::refused(message).hint(hint), PORT_OPEN_TIMEOUT)).clone()
             }
             Err(_) if !is_enforced => return Ok(()),
             Err(error) if error.code == Some(Code::NotFound) => return Err(error),
@@ -156,7 +158,7 @@ async fn closed_ports(
     let ready = tasks.iter().filter(|task| task.ready && task.is(DesiredState::Running));
     let mut remaining: Vec<u32> = ports.iter().copied().collect();
     let mut result = Err(Error::refused("no task is ready"));
-    for task in ready.take(SAMPLE_SIZE) {
+    for task in ready.take(MAX_CHECKED_TASKS) {
         let response =
             tokio::time::timeout(RESPONSE_TIMEOUT, check_task_ports(task, &remaining, client))
                 .await;
@@ -166,7 +168,7 @@ async fn closed_ports(
                 remaining = closed.iter().map(|port| port.port).collect();
                 result = Ok(closed);
             }
-            // The code is dropped, because a missing task does not mean that the service is missing.
+            // The error code is dropped, because the caller would mistake a task's `NotFound` for a removed service.
             Err(error) => result = result.or(Err(Error::refused(error.message))),
         }
     }

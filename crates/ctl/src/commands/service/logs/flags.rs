@@ -78,7 +78,7 @@ impl LogArgs {
     ) -> Result<LogsRequest, Error> {
         if [self.since, self.until].iter().any(|moment| matches!(moment, Some(PointInTime::Ago(_))))
         {
-            // The cluster's time is known only after a response.
+            // Relative times need the cluster's clock, which the client learns only from a response.
             client.get_cluster(GetClusterRequest { stale: true, ..Default::default() }).await?;
         }
         let now_ms = client.clock().now_ms();

@@ -116,12 +116,16 @@ pub fn networks(
     Ok(())
 }
 
-/// Removes the capability from `from`, the opposite flag's list, so that neither list has it. If it is not in `from`,
-/// adds it to `to`.
-pub fn move_capability(capability: String, from: &mut Vec<String>, to: &mut Vec<String>) {
-    if from.contains(&capability) {
-        from.retain(|other| *other != capability);
-    } else if !to.contains(&capability) {
-        to.push(capability);
+/// Applies `--cap-add` or `--cap-drop` in an update. If the opposite flag's list has the capability, the two flags
+/// cancel out, and it is removed from that list. Otherwise it is added to `own_list`.
+pub fn cancel_or_add_capability(
+    capability: String,
+    opposite_list: &mut Vec<String>,
+    own_list: &mut Vec<String>,
+) {
+    if opposite_list.contains(&capability) {
+        opposite_list.retain(|other| *other != capability);
+    } else if !own_list.contains(&capability) {
+        own_list.push(capability);
     }
 }

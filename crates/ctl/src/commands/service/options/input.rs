@@ -5,7 +5,7 @@ use cluster_client::Error;
 use cluster_pb::types::v1::ContainerOptions as Options;
 use cluster_values::container::capability;
 
-use super::edit::{ListEdit, move_capability};
+use super::edit::{ListEdit, cancel_or_add_capability};
 use crate::flags::bool_parser;
 
 /// Selects the flags of `service create` or of `service update`.
@@ -104,9 +104,9 @@ impl<T: Clone + Send + Sync + 'static> OptionInput for ValueInput<T> {
 
 /// A repeatable flag. `service update` has `--…-add` and `--…-rm` instead.
 pub struct ListInput<C, T> {
-    pub create: FlagSpec,
-    pub add: FlagSpec,
-    pub remove: FlagSpec,
+    pub create_flag: FlagSpec,
+    pub add_flag: FlagSpec,
+    pub remove_flag: FlagSpec,
     pub parse: fn(&str) -> Result<T, String>,
     pub field: fn(&mut Options) -> &mut C,
     pub edit: fn(&mut C, ListEdit<T>) -> Result<(), Error>,
@@ -115,8 +115,8 @@ pub struct ListInput<C, T> {
 impl<C: Extend<T>, T: Clone + Send + Sync + 'static> OptionInput for ListInput<C, T> {
     fn flag_name(&self, verb: SpecVerb) -> &'static str {
         match verb {
-            SpecVerb::Create => self.create.name,
-            SpecVerb::Update => self.add.name,
+            SpecVerb::Create => self.create_flag.name,
+            SpecVerb::Update => self.add_flag.name,
         }
     }
 
@@ -124,8 +124,8 @@ impl<C: Extend<T>, T: Clone + Send + Sync + 'static> OptionInput for ListInput<C
         let repeated = |arg: Arg| arg.action(ArgAction::Append);
         let items = |arg| repeated(arg).value_parser(self.parse);
         match verb {
-            SpecVerb::Create => vec![self.create.arg(items)],
-            SpecVerb::Update => vec![self.add.arg(items), self.remove.arg(repeated)],
+            SpecVerb::Create => vec![self.create_flag.arg(items)],
+            SpecVerb::Update => vec![self.add_flag.arg(items), self.remove_flag.arg(repeated)],
         }
     }
 
@@ -137,20 +137,20 @@ impl<C: Extend<T>, T: Clone + Send + Sync + 'static> OptionInput for ListInput<C
     ) -> Result<(), Error> {
         let list = (self.field)(options);
         if verb == SpecVerb::Create {
-            list.extend(self.create.values::<T>(matches));
+            list.extend(self.create_flag.values::<T>(matches));
             return Ok(());
         }
-        let (removed, added) = (self.remove.values(matches), self.add.values(matches));
+        let (removed, added) = (self.remove_flag.values(matches), self.add_flag.values(matches));
         (self.edit)(
             list,
-            ListEdit { remove_flag: format!("--{}", self.remove.name), removed, added },
+            ListEdit { remove_flag: format!("--{}", self.remove_flag.name), removed, added },
         )
     }
 }
 
 /// `--cap-add` or `--cap-drop`. In an update, each flag undoes the other.
 pub struct CapabilityInput {
-    pub create: FlagSpec,
+    pub create_flag: FlagSpec,
     pub update_help: &'static str,
     /// Returns this flag's list and the opposite flag's list.
     pub fields: fn(&mut Options) -> (&mut Vec<String>, &mut Vec<String>),
@@ -158,11 +158,12 @@ pub struct CapabilityInput {
 
 impl OptionInput for CapabilityInput {
     fn flag_name(&self, _: SpecVerb) -> &'static str {
-        self.create.name
+        self.create_flag.name
     }
 
     fn args(&self, verb: SpecVerb) -> Vec<Arg> {
-        let arg = self.create.arg(|arg| arg.action(ArgAction::Append).value_parser(capability));
+        let arg =
+            self.create_flag.arg(|arg| arg.action(ArgAction::Append).value_parser(capability));
         vec![if verb == SpecVerb::Update { arg.help(self.update_help) } else { arg }]
     }
 
@@ -173,10 +174,10 @@ impl OptionInput for CapabilityInput {
         options: &mut Options,
     ) -> Result<(), Error> {
         let (own, opposite) = (self.fields)(options);
-        for name in self.create.values(matches) {
+        for name in self.create_flag.values(matches) {
             match verb {
                 SpecVerb::Create => own.push(name),
-                SpecVerb::Update => move_capability(name, opposite, own),
+                SpecVerb::Update => cancel_or_add_capability(name, opposite, own),
             }
         }
         Ok(())

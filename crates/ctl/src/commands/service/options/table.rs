@@ -20,7 +20,7 @@ pub struct OptionRow {
     pub input: &'static dyn OptionInput,
     /// Returns the values that `service inspect` shows: none if the option is unset, and one empty string for an
     /// enabled switch.
-    pub show: fn(&ContainerOptions) -> Vec<String>,
+    pub inspect_values: fn(&ContainerOptions) -> Vec<String>,
 }
 
 pub const CONTAINER_OPTIONS: &[OptionRow] = &[
@@ -34,7 +34,7 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             ),
             field: |options| &mut options.init,
         },
-        show: |options| show_switch(options.init),
+        inspect_values: |options| show_switch(options.init),
     },
     OptionRow {
         field: "tty",
@@ -42,7 +42,7 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             flag: flag("tty", "BOOL", "Give the process a terminal").customized(|arg| arg.short('t')),
             field: |options| &mut options.tty,
         },
-        show: |options| show_switch(options.tty),
+        inspect_values: |options| show_switch(options.tty),
     },
     OptionRow {
         field: "privileged",
@@ -54,12 +54,12 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             ),
             field: |options| &mut options.privileged,
         },
-        show: |options| show_switch(options.privileged),
+        inspect_values: |options| show_switch(options.privileged),
     },
     OptionRow {
         field: "cap_add",
         input: &CapabilityInput {
-            create: flag(
+            create_flag: flag(
                 "cap-add",
                 "CAPABILITY",
                 "Add a Linux capability, such as NET_ADMIN; or ALL",
@@ -67,12 +67,12 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             update_help: "Add a Linux capability, or stop dropping it",
             fields: |options| (&mut options.cap_add, &mut options.cap_drop),
         },
-        show: |options| show_list(&options.cap_add),
+        inspect_values: |options| show_list(&options.cap_add),
     },
     OptionRow {
         field: "cap_drop",
         input: &CapabilityInput {
-            create: flag(
+            create_flag: flag(
                 "cap-drop",
                 "CAPABILITY",
                 "Drop a capability that containers have by default; or ALL",
@@ -80,179 +80,179 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             update_help: "Drop a Linux capability, or stop adding it",
             fields: |options| (&mut options.cap_drop, &mut options.cap_add),
         },
-        show: |options| show_list(&options.cap_drop),
+        inspect_values: |options| show_list(&options.cap_drop),
     },
     OptionRow {
         field: "ulimits",
         input: &ListInput {
-            create: flag(
+            create_flag: flag(
                 "ulimit",
                 "NAME=SOFT[:HARD]",
                 "Limit of each process, such as nofile=65536; -1: none",
             ),
-            add: flag("ulimit-add", "NAME=SOFT[:HARD]", "Set a limit of each process"),
-            remove: flag("ulimit-rm", "NAME", "Remove a limit"),
+            add_flag: flag("ulimit-add", "NAME=SOFT[:HARD]", "Set a limit of each process"),
+            remove_flag: flag("ulimit-rm", "NAME", "Remove a limit"),
             parse: ulimit,
             field: |options| &mut options.ulimits,
             edit: |list, edit| edit.apply_by_name(list, |limit| &limit.name),
         },
-        show: |options| options.ulimits.iter().map(show_ulimit).collect(),
+        inspect_values: |options| options.ulimits.iter().map(show_ulimit).collect(),
     },
     OptionRow {
         field: "sysctls",
         input: &ListInput {
-            create: flag(
+            create_flag: flag(
                 "sysctl",
                 "KEY=VALUE",
                 "Kernel setting of the container, such as net.core.somaxconn=1024",
             ),
-            add: flag("sysctl-add", "KEY=VALUE", "Set a kernel setting of the container"),
-            remove: flag("sysctl-rm", "KEY", "Remove a kernel setting"),
+            add_flag: flag("sysctl-add", "KEY=VALUE", "Set a kernel setting of the container"),
+            remove_flag: flag("sysctl-rm", "KEY", "Remove a kernel setting"),
             parse: sysctl,
             field: |options| &mut options.sysctls,
             edit: edit::map_entries,
         },
-        show: |options| options.sysctls.iter().map(|(key, value)| format!("{key}={value}")).collect(),
+        inspect_values: |options| options.sysctls.iter().map(|(key, value)| format!("{key}={value}")).collect(),
     },
     OptionRow {
         field: "devices",
         input: &ListInput {
-            create: flag(
+            create_flag: flag(
                 "device",
                 "PATH[:PATH[:rwm]]",
                 "A device of the node, or one of its CDI files, such as vendor.com/gpu=0",
             ),
-            add: flag("device-add", "PATH[:PATH[:rwm]]", "Add a device"),
-            remove: flag("device-rm", "DEVICE", "Remove a device"),
+            add_flag: flag("device-add", "PATH[:PATH[:rwm]]", "Add a device"),
+            remove_flag: flag("device-rm", "DEVICE", "Remove a device"),
             parse: text,
             field: |options| &mut options.devices,
             edit: edit::strings,
         },
-        show: |options| show_list(&options.devices),
+        inspect_values: |options| show_list(&options.devices),
     },
     OptionRow {
         field: "networks",
         input: &ListInput {
-            create: flag(
+            create_flag: flag(
                 "network",
                 "NETWORK[,alias=NAME]",
                 "Network that the service shares with others, such as back,alias=db (default: \
                  `default`); none: no network at all; host: the node's own; service:vpn: that of \
                  a container of service vpn",
             ),
-            add: flag(
+            add_flag: flag(
                 "network-add",
                 "NETWORK[,alias=NAME]",
                 "Add the service to a network, or set its aliases there",
             ),
-            remove: flag("network-rm", "NETWORK", "Take the service out of a network"),
+            remove_flag: flag("network-rm", "NETWORK", "Take the service out of a network"),
             parse: network,
             field: |options| &mut options.networks,
             edit: edit::networks,
         },
-        show: shown_separately,
+        inspect_values: shown_separately,
     },
     OptionRow {
         field: "files",
         input: &ListInput {
-            create: flag(
+            create_flag: flag(
                 "secret",
                 "NAME[,target=PATH]",
                 "Secret that the container finds as a file: NAME (in /run/secrets), or \
                  source=NAME,target=/etc/key,uid=33,mode=0400; NAME@3 stays at version 3",
             ),
-            add: flag(
+            add_flag: flag(
                 "secret-add",
                 "NAME[,target=PATH]",
                 "Add a secret, or set its target and version; without a version, the newest",
             ),
-            remove: flag("secret-rm", "NAME", "Remove a secret"),
+            remove_flag: flag("secret-rm", "NAME", "Remove a secret"),
             parse: secret,
             field: |options| &mut options.files,
             edit: |list, edit| edit::files(pb::FileKind::Secret, list, edit),
         },
-        show: shown_separately,
+        inspect_values: shown_separately,
     },
     OptionRow {
         field: "files",
         input: &ListInput {
-            create: flag(
+            create_flag: flag(
                 "env-secret",
                 "VARIABLE=SECRET",
                 "Environment variable with a secret as its value, such as PGPASSWORD=db-password",
             ),
-            add: flag(
+            add_flag: flag(
                 "env-secret-add",
                 "VARIABLE=SECRET",
                 "Add a variable with a secret as its value, or set its secret",
             ),
-            remove: flag("env-secret-rm", "VARIABLE", "Remove a variable that has a secret"),
+            remove_flag: flag("env-secret-rm", "VARIABLE", "Remove a variable that has a secret"),
             parse: env_secret,
             field: |options| &mut options.files,
             edit: |list, edit| edit.apply_by_name(list, |file| &file.variable),
         },
-        show: shown_separately,
+        inspect_values: shown_separately,
     },
     OptionRow {
         field: "files",
         input: &ListInput {
-            create: flag(
+            create_flag: flag(
                 "config",
                 "NAME[,target=PATH]",
                 "Config that the container finds as a file, as with --secret (default target: \
                  /NAME)",
             ),
-            add: flag(
+            add_flag: flag(
                 "config-add",
                 "NAME[,target=PATH]",
                 "Add a config, or set its target and version; without a version, the newest",
             ),
-            remove: flag("config-rm", "NAME", "Remove a config"),
+            remove_flag: flag("config-rm", "NAME", "Remove a config"),
             parse: config,
             field: |options| &mut options.files,
             edit: |list, edit| edit::files(pb::FileKind::Config, list, edit),
         },
-        show: shown_separately,
+        inspect_values: shown_separately,
     },
     OptionRow {
         field: "dns",
         input: &ListInput {
-            create: flag("dns", "ADDRESS", "Name server (default: the node's)"),
-            add: flag("dns-add", "ADDRESS", "Add a name server"),
-            remove: flag("dns-rm", "ADDRESS", "Remove a name server"),
+            create_flag: flag("dns", "ADDRESS", "Name server (default: the node's)"),
+            add_flag: flag("dns-add", "ADDRESS", "Add a name server"),
+            remove_flag: flag("dns-rm", "ADDRESS", "Remove a name server"),
             parse: text,
             field: |options| &mut options.dns,
             edit: edit::strings,
         },
-        show: |options| show_list(&options.dns),
+        inspect_values: |options| show_list(&options.dns),
     },
     OptionRow {
         field: "dns_search",
         input: &ListInput {
-            create: flag("dns-search", "DOMAIN", "Domain in which short names are looked up"),
-            add: flag(
+            create_flag: flag("dns-search", "DOMAIN", "Domain in which short names are looked up"),
+            add_flag: flag(
                 "dns-search-add",
                 "DOMAIN",
                 "Add a domain in which short names are looked up",
             ),
-            remove: flag("dns-search-rm", "DOMAIN", "Remove a search domain"),
+            remove_flag: flag("dns-search-rm", "DOMAIN", "Remove a search domain"),
             parse: text,
             field: |options| &mut options.dns_search,
             edit: edit::strings,
         },
-        show: |options| show_list(&options.dns_search),
+        inspect_values: |options| show_list(&options.dns_search),
     },
     OptionRow {
         field: "dns_options",
         input: &ListInput {
-            create: flag("dns-option", "OPTION", "Option of resolv.conf, such as ndots:1"),
-            add: flag("dns-option-add", "OPTION", "Add an option of resolv.conf"),
-            remove: flag("dns-option-rm", "OPTION", "Remove an option of resolv.conf"),
+            create_flag: flag("dns-option", "OPTION", "Option of resolv.conf, such as ndots:1"),
+            add_flag: flag("dns-option-add", "OPTION", "Add an option of resolv.conf"),
+            remove_flag: flag("dns-option-rm", "OPTION", "Remove an option of resolv.conf"),
             parse: text,
             field: |options| &mut options.dns_options,
             edit: edit::strings,
         },
-        show: |options| show_list(&options.dns_options),
+        inspect_values: |options| show_list(&options.dns_options),
     },
     OptionRow {
         field: "endpoint_mode",
@@ -267,37 +267,37 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             parse: text,
             set: set_endpoint_mode,
         },
-        show: |options| show_if(options.endpoint_mode == EndpointMode::Dnsrr, "dnsrr"),
+        inspect_values: |options| show_if(options.endpoint_mode == EndpointMode::Dnsrr, "dnsrr"),
     },
     OptionRow {
         field: "hosts",
         input: &ListInput {
-            create: flag(
+            create_flag: flag(
                 "host",
                 "NAME:ADDRESS",
                 "Name for /etc/hosts; host-gateway: the node's address",
             )
             .customized(|arg| arg.visible_alias("add-host")),
-            add: flag("host-add", "NAME:ADDRESS", "Set a name in /etc/hosts"),
-            remove: flag("host-rm", "NAME", "Remove a name from /etc/hosts"),
+            add_flag: flag("host-add", "NAME:ADDRESS", "Set a name in /etc/hosts"),
+            remove_flag: flag("host-rm", "NAME", "Remove a name from /etc/hosts"),
             parse: host,
             field: |options| &mut options.hosts,
             edit: edit::hosts,
         },
-        show: |options| options.hosts.iter().map(show_host).collect(),
+        inspect_values: |options| options.hosts.iter().map(show_host).collect(),
     },
     OptionRow {
         field: "groups",
         input: &ListInput {
-            create: flag("group", "GROUP", "Additional group of the user")
+            create_flag: flag("group", "GROUP", "Additional group of the user")
                 .customized(|arg| arg.visible_alias("group-add")),
-            add: flag("group-add", "GROUP", "Add a group of the user"),
-            remove: flag("group-rm", "GROUP", "Remove a group of the user"),
+            add_flag: flag("group-add", "GROUP", "Add a group of the user"),
+            remove_flag: flag("group-rm", "GROUP", "Remove a group of the user"),
             parse: text,
             field: |options| &mut options.groups,
             edit: edit::strings,
         },
-        show: |options| show_list(&options.groups),
+        inspect_values: |options| show_list(&options.groups),
     },
     OptionRow {
         field: "pids_limit",
@@ -311,7 +311,7 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             parse: pids,
             set: |options, max| options.pids_limit = Some(max),
         },
-        show: |options| show_optional(options.pids_limit),
+        inspect_values: |options| show_optional(options.pids_limit),
     },
     OptionRow {
         field: "oom_score_adj",
@@ -326,7 +326,7 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             parse: |text| text.parse::<i32>().map_err(|error| error.to_string()),
             set: |options, score| options.oom_score_adj = score,
         },
-        show: |options| show_if(options.oom_score_adj != 0, options.oom_score_adj),
+        inspect_values: |options| show_if(options.oom_score_adj != 0, options.oom_score_adj),
     },
     OptionRow {
         field: "shm_size",
@@ -335,35 +335,35 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             parse: bytes,
             set: |options, size| options.shm_size_bytes = size,
         },
-        show: |options| show_if(options.shm_size_bytes != 0, size(options.shm_size_bytes)),
+        inspect_values: |options| show_if(options.shm_size_bytes != 0, size(options.shm_size_bytes)),
     },
     OptionRow {
         field: "tmpfs",
         input: &ListInput {
-            create: flag("tmpfs", "PATH[:OPTIONS]", "Mount memory at this path"),
-            add: flag("tmpfs-add", "PATH[:OPTIONS]", "Mount memory at this path"),
-            remove: flag("tmpfs-rm", "PATH", "Remove the memory mount at this path"),
+            create_flag: flag("tmpfs", "PATH[:OPTIONS]", "Mount memory at this path"),
+            add_flag: flag("tmpfs-add", "PATH[:OPTIONS]", "Mount memory at this path"),
+            remove_flag: flag("tmpfs-rm", "PATH", "Remove the memory mount at this path"),
             parse: tmpfs,
             field: |options| &mut options.tmpfs,
             edit: |list, edit| edit.apply_by_name(list, |mount| &mount.target),
         },
-        show: |options| options.tmpfs.iter().map(show_tmpfs).collect(),
+        inspect_values: |options| options.tmpfs.iter().map(show_tmpfs).collect(),
     },
     OptionRow {
         field: "security_opts",
         input: &ListInput {
-            create: flag(
+            create_flag: flag(
                 "security-opt",
                 "OPTION",
                 "no-new-privileges, seccomp=unconfined, apparmor=PROFILE, label=…",
             ),
-            add: flag("security-opt-add", "OPTION", "Add a security option"),
-            remove: flag("security-opt-rm", "OPTION", "Remove a security option"),
+            add_flag: flag("security-opt-add", "OPTION", "Add a security option"),
+            remove_flag: flag("security-opt-rm", "OPTION", "Remove a security option"),
             parse: text,
             field: |options| &mut options.security_opts,
             edit: edit::strings,
         },
-        show: |options| show_list(&options.security_opts),
+        inspect_values: |options| show_list(&options.security_opts),
     },
     OptionRow {
         field: "log",
@@ -377,37 +377,37 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             parse: log_option,
             set: set_log_option,
         },
-        show: show_log,
+        inspect_values: show_log,
     },
     OptionRow {
         field: "image_check.interval",
         input: &HealthFlag("health-interval"),
-        show: |options| show_optional(options.image_check.interval_ms.map(duration::exact)),
+        inspect_values: |options| show_optional(options.image_check.interval_ms.map(duration::format_exact)),
     },
     OptionRow {
         field: "image_check.timeout",
         input: &HealthFlag("health-timeout"),
-        show: |options| show_optional(options.image_check.timeout_ms.map(duration::exact)),
+        inspect_values: |options| show_optional(options.image_check.timeout_ms.map(duration::format_exact)),
     },
     OptionRow {
         field: "image_check.retries",
         input: &HealthFlag("health-retries"),
-        show: |options| show_optional(options.image_check.retries),
+        inspect_values: |options| show_optional(options.image_check.retries),
     },
     OptionRow {
         field: "image_check.start_period",
         input: &HealthFlag("health-start-period"),
-        show: |options| show_optional(options.image_check.start_period_ms.map(duration::exact)),
+        inspect_values: |options| show_optional(options.image_check.start_period_ms.map(duration::format_exact)),
     },
     OptionRow {
         field: "image_check.start_interval",
         input: &HealthFlag("health-start-interval"),
-        show: |options| show_optional(options.image_check.start_interval_ms.map(duration::exact)),
+        inspect_values: |options| show_optional(options.image_check.start_interval_ms.map(duration::format_exact)),
     },
     OptionRow {
         field: "keep_unhealthy",
         input: &HealthFlag("keep-unhealthy"),
-        show: |options| show_switch(options.keep_unhealthy),
+        inspect_values: |options| show_switch(options.keep_unhealthy),
     },
 ];
 

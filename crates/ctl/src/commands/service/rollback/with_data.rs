@@ -68,28 +68,33 @@ pub async fn run(
     consequences.extend(plan.unchanged_volumes.iter().map(|volume| {
         format!("Volume {volume} keeps no snapshots and does NOT go back, so it may not match the others.")
     }));
-    args.consent.confirm(&mut invocation.printer, &consequences)?;
+    args.confirmation.confirm(&mut invocation.printer, &consequences)?;
     let response = client.roll_back_data(RollBackDataRequest { dry_run: false, ..request }).await?;
     let at_ms = invocation.clock.now_ms();
     let parts: Vec<RestoredPartView> =
         response.parts.into_iter().map(RestoredPartView::from).collect();
-    let mut done = !args.wait.is_detached();
+    let mut is_restored = !args.wait.is_detached();
     for (index, RestoredPartView { part: part_name, .. }) in (0..).zip(&parts) {
         let operation = StartedOperation { ticket: response.ticket.wrapping_add(index), at_ms };
         let check_progress =
             |_: &Volume, part: &VolumePart| restore_progress(operation, part_name, part);
-        done = done
+        is_restored = is_restored
             && VolumeWatcher::from(&args.wait)
                 .wait_for_part(part_name, invocation, check_progress)
                 .await?
                 .is_some();
     }
-    let view = RollbackView { id: service.id.clone(), revision: response.revision, parts, done };
+    let view = RollbackView {
+        id: service.id.clone(),
+        revision: response.revision,
+        parts,
+        done: is_restored,
+    };
     match args.output {
         OutputFormat::Json => invocation.printer.json(&view)?,
-        OutputFormat::Table => invocation.printer.data(&view.id)?,
+        OutputFormat::Table => invocation.printer.print_line(&view.id)?,
     }
-    if !done {
+    if !is_restored {
         return Ok(());
     }
     let goal = ConvergenceGoal::for_rollback(service, response.version);
@@ -105,7 +110,7 @@ fn describe_restore(
         "Data of {part} goes back to {}, before revision {}. The writes of {} are kept as {} until {}.",
         zone.format(snapshot.at_ms),
         snapshot.before_revision,
-        duration::rounded(now_ms.saturating_sub(snapshot.at_ms)),
+        duration::format_rounded(now_ms.saturating_sub(snapshot.at_ms)),
         set_aside.name,
         zone.format(set_aside.until_ms)
     )

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use cluster_client::Client;
-use cluster_input::quote::shortened;
+use cluster_input::quote::truncate_with_ellipsis;
 use cluster_pb::control::v1::{ListVolumesRequest, Volume};
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::mount::Kind;
@@ -25,7 +25,7 @@ pub async fn new_slot_warnings(
     if !is_replicated || spec.replicas <= before.replicas || mounted_volumes(spec).is_empty() {
         return Vec::new();
     }
-    // Without a response there is nothing to warn of; the change itself will report the error.
+    // If the request fails, the warnings are skipped: the update request that follows reports the error.
     let response = client.list_volumes(ListVolumesRequest { stale: false, measured: false }).await;
     response.map_or_else(|_| Vec::new(), |response| warnings(spec, &response.volumes))
 }
@@ -57,7 +57,7 @@ fn warnings(spec: &pb::ServiceSpec, all_volumes: &[Volume]) -> Vec<String> {
             }
             let prefix = if is_plural {
                 let slots: Vec<String> = empty.iter().map(u32::to_string).collect();
-                let slots = shortened(&slots.join(", "), MAX_SLOT_LIST_CHARS);
+                let slots = truncate_with_ellipsis(&slots.join(", "), MAX_SLOT_LIST_CHARS);
                 format!("slots {slots} begin with empty parts of {}", volume.name)
             } else {
                 format!("slot {first} begins with an empty {}/{first}", volume.name)

@@ -5,7 +5,7 @@ use cluster_pb::types::v1 as pb;
 use cluster_values::duration::{OptionalMillis, milliseconds, optional_nonzero_millis};
 use cluster_values::probe::{ProbeCheck, command, http, retries, tcp};
 
-use super::put;
+use super::set_if_given;
 use crate::flags::bool_parser;
 
 /// The values of the flags that were given for one probe.
@@ -27,20 +27,20 @@ impl Given<'_> {
             None => {}
         }
         let Some(probe) = probe else { return self.reject_timings_without_probe() };
-        put(&mut probe.interval_ms, self.interval.map(|span| span.0));
-        put(&mut probe.timeout_ms, self.timeout.map(|span| span.0));
-        put(&mut probe.retries, self.retries.map(Some));
-        put(&mut probe.start_period_ms, self.start_period);
-        put(&mut probe.start_interval_ms, self.start_interval.map(|span| span.0));
+        set_if_given(&mut probe.interval_ms, self.interval.map(|span| span.0));
+        set_if_given(&mut probe.timeout_ms, self.timeout.map(|span| span.0));
+        set_if_given(&mut probe.retries, self.retries.map(Some));
+        set_if_given(&mut probe.start_period_ms, self.start_period);
+        set_if_given(&mut probe.start_interval_ms, self.start_interval.map(|span| span.0));
         Ok(())
     }
 
     fn apply_timings(&self, timings: &mut pb::CheckTimes) {
-        put(&mut timings.interval_ms, self.interval.map(|span| span.0));
-        put(&mut timings.timeout_ms, self.timeout.map(|span| span.0));
-        put(&mut timings.retries, self.retries.map(Some));
-        put(&mut timings.start_period_ms, self.start_period.map(Some));
-        put(&mut timings.start_interval_ms, self.start_interval.map(|span| span.0));
+        set_if_given(&mut timings.interval_ms, self.interval.map(|span| span.0));
+        set_if_given(&mut timings.timeout_ms, self.timeout.map(|span| span.0));
+        set_if_given(&mut timings.retries, self.retries.map(Some));
+        set_if_given(&mut timings.start_period_ms, self.start_period.map(Some));
+        set_if_given(&mut timings.start_interval_ms, self.start_interval.map(|span| span.0));
     }
 
     /// Rejects timing flags that were given although the probe does not exist.
@@ -235,7 +235,7 @@ impl Liveness {
         if self.no_healthcheck == Some(true) {
             health.liveness = None;
         }
-        put(&mut health.ignore_image, self.no_healthcheck);
+        set_if_given(&mut health.ignore_image, self.no_healthcheck);
         let flags = self.probe.given();
         if flags.check.is_none() && health.liveness.is_none() && !health.ignore_image {
             let options = task.container.get_or_insert_default().options.get_or_insert_default();

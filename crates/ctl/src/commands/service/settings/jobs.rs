@@ -9,7 +9,7 @@ use cluster_values::duration::{
 };
 use cluster_values::schedule::schedule;
 
-use super::put;
+use super::set_if_given;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Jobs and schedules")]
@@ -80,8 +80,8 @@ impl Jobs {
             spec.max_concurrent = limit;
         }
         let job = spec.job.get_or_insert_default();
-        put(&mut job.ttl_after_finished_ms, self.ttl_after_finished.map(|span| span.0));
-        put(&mut job.max_run_duration_ms, self.max_run_duration.map(|span| span.0));
+        set_if_given(&mut job.ttl_after_finished_ms, self.ttl_after_finished.map(|span| span.0));
+        set_if_given(&mut job.max_run_duration_ms, self.max_run_duration.map(|span| span.0));
         if let Some(cron) = self.schedule.as_deref() {
             cron.clone_into(&mut job.schedule.get_or_insert_default().cron);
         }
@@ -96,7 +96,7 @@ impl Jobs {
 
     fn apply_schedule(&self, schedule: &mut pb::Schedule) {
         use pb::schedule::Overlap as PbOverlap;
-        put(&mut schedule.time_zone, self.schedule_timezone.clone());
+        set_if_given(&mut schedule.time_zone, self.schedule_timezone.clone());
         if let Some(overlap) = self.schedule_overlap {
             schedule.set_overlap(match overlap {
                 OverlapPolicy::Allow => PbOverlap::Allow,
@@ -105,9 +105,9 @@ impl Jobs {
             });
         }
         let deadline = self.schedule_starting_deadline.map(|span| span.0);
-        put(&mut schedule.starting_deadline_ms, deadline);
-        put(&mut schedule.keep_succeeded, self.schedule_keep_succeeded.map(Some));
-        put(&mut schedule.keep_failed, self.schedule_keep_failed.map(Some));
+        set_if_given(&mut schedule.starting_deadline_ms, deadline);
+        set_if_given(&mut schedule.keep_succeeded, self.schedule_keep_succeeded.map(Some));
+        set_if_given(&mut schedule.keep_failed, self.schedule_keep_failed.map(Some));
     }
 
     /// Rejects `--schedule-…` flags that were given although the job has no schedule.

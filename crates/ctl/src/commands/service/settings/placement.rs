@@ -5,7 +5,7 @@ use cluster_pb::types::v1 as pb;
 use cluster_values::amount::{count, count_or_percent, priority};
 use cluster_values::placement::disconnect;
 
-use super::put;
+use super::set_if_given;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Placement")]
@@ -62,11 +62,11 @@ impl Placement {
     }
 
     pub fn apply(&self, spec: &mut pb::ServiceSpec) {
-        put(&mut spec.priority, self.priority.map(Some));
-        put(&mut spec.max_unavailable, self.max_unavailable.clone());
-        put(&mut spec.disconnect, self.on_disconnect.map(Some));
+        set_if_given(&mut spec.priority, self.priority.map(Some));
+        set_if_given(&mut spec.max_unavailable, self.max_unavailable.clone());
+        set_if_given(&mut spec.disconnect, self.on_disconnect.map(Some));
         let task = spec.task.get_or_insert_default();
-        put(&mut task.max_per_node, self.replicas_max_per_node);
-        put(&mut task.strategy, self.placement_strategy.clone());
+        set_if_given(&mut task.max_per_node, self.replicas_max_per_node);
+        set_if_given(&mut task.strategy, self.placement_strategy.clone());
     }
 }

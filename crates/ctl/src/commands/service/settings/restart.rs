@@ -7,7 +7,7 @@ use cluster_values::duration::{
     OptionalMillis, RestartDelay, delay, optional_millis, optional_nonzero_millis,
 };
 
-use super::put;
+use super::set_if_given;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Restart policy")]
@@ -65,7 +65,7 @@ impl Restart {
             Some(RestartAttempts::AtMost(count)) => restart.max_attempts = Some(count),
             None => {}
         }
-        put(&mut restart.max_delay_ms, self.restart_max_delay.map(|span| span.0));
-        put(&mut restart.window_ms, self.restart_window.map(|span| span.0));
+        set_if_given(&mut restart.max_delay_ms, self.restart_max_delay.map(|span| span.0));
+        set_if_given(&mut restart.window_ms, self.restart_window.map(|span| span.0));
     }
 }

@@ -7,7 +7,7 @@ use cluster_pb::types::v1::update_policy::{FailureAction as WireAction, Order as
 use cluster_values::amount::{count, count_or_percent, ratio};
 use cluster_values::duration::milliseconds;
 
-use super::put;
+use super::set_if_given;
 use crate::flags::bool_parser;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -129,9 +129,9 @@ macro_rules! policy {
 
         impl $name {
             pub fn apply(&self, policy: &mut pb::UpdatePolicy) {
-                put(&mut policy.parallelism, self.parallelism.clone());
-                put(&mut policy.delay_ms, self.delay);
-                put(&mut policy.monitor_ms, self.monitor.map(Some));
+                set_if_given(&mut policy.parallelism, self.parallelism.clone());
+                set_if_given(&mut policy.delay_ms, self.delay);
+                set_if_given(&mut policy.monitor_ms, self.monitor.map(Some));
                 if let Some(order) = self.order {
                     policy.set_order(match order {
                         Order::StopFirst => WireOrder::StopFirst,
@@ -141,8 +141,8 @@ macro_rules! policy {
                 if let Some(action) = self.failure_action {
                     policy.set_failure_action(action.into());
                 }
-                put(&mut policy.max_failure_ratio_ppm, self.max_failure_ratio);
-                put(&mut policy.progress_deadline_ms, self.progress_deadline.map(Some));
+                set_if_given(&mut policy.max_failure_ratio_ppm, self.max_failure_ratio);
+                set_if_given(&mut policy.progress_deadline_ms, self.progress_deadline.map(Some));
             }
         }
     };
@@ -174,8 +174,8 @@ pub struct Canary {
 
 impl Canary {
     pub fn apply(&self, policy: &mut pb::UpdatePolicy) -> Result<(), Error> {
-        put(&mut policy.canary, self.update_canary);
-        put(&mut policy.auto_promote, self.update_auto_promote);
+        set_if_given(&mut policy.canary, self.update_canary);
+        set_if_given(&mut policy.auto_promote, self.update_auto_promote);
         if self.update_auto_promote == Some(true) && policy.canary == 0 {
             return Err(Error::usage(
                 "--update-auto-promote: there are no canaries; add for example --update-canary 1",

@@ -5,7 +5,7 @@ use cluster_values::route::{format_route, route};
 use super::*;
 use crate::testing::CliOutput;
 
-const RANGE: pb::Scaling =
+const AUTOSCALING: pb::Scaling =
     pb::Scaling { min_replicas: 2, max_replicas: 10, requests_per_replica: 50 };
 
 /// Returns a script with a service that has two routes. If `scaling` is set, the service has autoscaled to 4 replicas.
@@ -35,7 +35,7 @@ fn update_sends_routes_only_if_changed() {
     for flags in ["--image web:2", "--replicas 3", "--route-add a.test/api/"] {
         assert_eq!(update(routed_service(None), flags).routing, None, "{flags}");
     }
-    assert_eq!(update(routed_service(Some(RANGE)), "--image web:2").routing, None);
+    assert_eq!(update(routed_service(Some(AUTOSCALING)), "--image web:2").routing, None);
     let sent = update(
         routed_service(None),
         "--route-add A.test,sticky --route-add b.test --route-rm a.test/api",
@@ -52,11 +52,11 @@ fn replica_range_enables_scaling_and_fixed_count_disables_it() {
         let sent = update(routed_service(before), flags);
         (sent.spec.unwrap().replicas, sent.routing.unwrap().scaling)
     };
-    let wider = pb::Scaling { min_replicas: 3, max_replicas: 20, ..RANGE };
-    assert_eq!(scaling(None, "--replicas 2..10 --per-replica 50"), (2, Some(RANGE)));
-    assert_eq!(scaling(Some(RANGE), "--replicas 3..20"), (3, Some(wider)));
-    assert_eq!(scaling(Some(RANGE), "--per-replica 9").1.unwrap().requests_per_replica, 9);
-    assert_eq!(scaling(Some(RANGE), "--replicas 2"), (2, None));
+    let wider = pb::Scaling { min_replicas: 3, max_replicas: 20, ..AUTOSCALING };
+    assert_eq!(scaling(None, "--replicas 2..10 --per-replica 50"), (2, Some(AUTOSCALING)));
+    assert_eq!(scaling(Some(AUTOSCALING), "--replicas 3..20"), (3, Some(wider)));
+    assert_eq!(scaling(Some(AUTOSCALING), "--per-replica 9").1.unwrap().requests_per_replica, 9);
+    assert_eq!(scaling(Some(AUTOSCALING), "--replicas 2"), (2, None));
 }
 
 #[test]
@@ -73,10 +73,10 @@ fn errors_name_the_flag_and_the_fix() {
         ("scale web=0", "`clusterctl service update --replicas 0 web`"),
         ("scale web=2", "2 to 10 replicas, as its requests need; now 4"),
     ] {
-        let output = run_line(routed_service(Some(RANGE)), &format!("service {line}"));
+        let output = run_line(routed_service(Some(AUTOSCALING)), &format!("service {line}"));
         assert!(output.code != 0 && output.err.contains(expected), "{line}: {}", output.err);
     }
-    let output = run_line(routed_service(Some(RANGE)), "service scale -d web=6");
+    let output = run_line(routed_service(Some(AUTOSCALING)), "service scale -d web=6");
     assert!(output.code == 0 && output.err.contains("6 holds only for now"), "{}", output.err);
 }
 
@@ -91,7 +91,7 @@ fn routes_are_rejected_for_older_managers() {
 
 #[test]
 fn routes_are_shown_with_their_service() {
-    let stdout = |line| run_line(routed_service(Some(RANGE)), line).out;
+    let stdout = |line| run_line(routed_service(Some(AUTOSCALING)), line).out;
     assert!(stdout("service ls").contains("*:80->8080/tcp, a.test, a.test/api"));
     assert!(stdout("service ls").contains("1/4 (2..10)"));
     assert!(stdout("service inspect web").contains(" a.test,port=81\n"));

@@ -181,7 +181,7 @@ impl WishLists {
     }
 }
 
-/// Returns whether two affinities have the same target and the same sign. The magnitude of the weight is ignored.
+/// Returns whether both are affinities, or both anti-affinities (negative weight), to the same service or node.
 fn has_same_target(left: &pb::Affinity, right: &pb::Affinity) -> bool {
     (&left.service, &left.node, left.weight < 0) == (&right.service, &right.node, right.weight < 0)
 }
@@ -205,7 +205,8 @@ fn unpublish_port(ports: &mut Vec<pb::PortSpec>, removed: &pb::PortSpec) -> Resu
     if let Some(published) = candidates().find(|port| port.published == target)
         && !candidates().any(|port| port.target == target)
     {
-        // Only a hint: repeating the same command must not close another port.
+        // The number is a published port, not a target. Only suggest the right flag: if the number matched both kinds,
+        // repeating the command could close a second port.
         let hint = format!("{flag} {} closes the published port {target}", format_port(published));
         return Err(not_found_error(flag, &target).hint(hint));
     }

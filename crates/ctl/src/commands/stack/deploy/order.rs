@@ -16,7 +16,7 @@ use crate::commands::stack::routes::conflicts_with;
 #[derive(Clone, Copy)]
 pub struct UnfinishedService {
     /// Version of the deploy's write, or 0 if no write was needed.
-    pub version: u64,
+    pub write_version: u64,
     pub is_queued: bool,
 }
 
@@ -32,7 +32,8 @@ pub fn dependencies<'a>(
     unfinished: &BTreeMap<String, UnfinishedService>,
 ) -> Vec<Dependency> {
     let to_dependency = |other: &StackService| {
-        let UnfinishedService { version, is_queued } = *unfinished.get(&other.key)?;
+        let UnfinishedService { write_version: version, is_queued } =
+            *unfinished.get(&other.key)?;
         let declared =
             member.dependencies.iter().find(|dependency| dependency.service == other.key);
         let (condition, is_required) = match declared {
@@ -50,14 +51,16 @@ pub fn dependencies<'a>(
     candidates.filter_map(to_dependency).collect()
 }
 
-pub fn to_condition(until: DependencyCondition) -> Condition {
-    match until {
+pub fn to_condition(condition: DependencyCondition) -> Condition {
+    match condition {
         DependencyCondition::Started => Condition::Started,
         DependencyCondition::Healthy => Condition::Healthy,
         DependencyCondition::Completed => Condition::Completed,
     }
 }
 
+/// Returns whether `member` must be written after `other`: it takes over a route or port from `other`, or both mount
+/// the same volume.
 fn must_follow(member: &StackService, other: &StackService, cluster: &ClusterObjects) -> bool {
     let existing = cluster.service(&other.spec.name);
     if existing.is_some_and(|existing| conflicts_with(existing, member)) {

@@ -39,7 +39,7 @@ impl DeployedRevisions {
     }
 }
 
-/// Returns the same error as the wait for a service that is removed.
+/// Returns the error for a removed service, with the same text that a wait for convergence reports in this case.
 fn removed_error(name: &str) -> Error {
     Error::refused(format!("service {name} was removed meanwhile"))
 }

@@ -39,7 +39,7 @@ pub struct StackDeployment<'a> {
     args: &'a StackDeployArgs,
     stack: &'a Stack,
     /// The index of each service in `stack.services`.
-    positions: BTreeMap<&'a str, usize>,
+    service_indexes: BTreeMap<&'a str, usize>,
     cluster: ClusterObjects,
     file_versions: BTreeMap<(i32, String), u32>,
     client: Client,
@@ -49,7 +49,7 @@ pub struct StackDeployment<'a> {
     /// The results of finished waits, by dependency and condition: the error if the condition was not met.
     wait_results: BTreeMap<(String, DependencyCondition), Option<Error>>,
     /// The maximum time that each service's health check needs to report the service as unhealthy.
-    check_times: BTreeMap<String, Duration>,
+    health_check_timeouts: BTreeMap<String, Duration>,
     /// Services that the deploy no longer processes, because they or their dependencies failed or timed out.
     skipped: BTreeSet<String>,
     /// Services that later services may have to wait for.
@@ -59,7 +59,7 @@ pub struct StackDeployment<'a> {
     /// The services in `skipped` that did not fail, but exceeded the wait timeout.
     timed_out: BTreeSet<String>,
     /// A signal that arrived while services were being sent.
-    signal: Option<SignalKind>,
+    pending_signal: Option<SignalKind>,
     revisions: DeployedRevisions,
     first_error: Option<Error>,
 }
@@ -75,7 +75,12 @@ impl<'a> StackDeployment<'a> {
         Ok(Self {
             args,
             stack,
-            positions: stack.services.iter().map(|member| member.key.as_str()).zip(0..).collect(),
+            service_indexes: stack
+                .services
+                .iter()
+                .map(|member| member.key.as_str())
+                .zip(0..)
+                .collect(),
             cluster,
             file_versions,
             client,
@@ -84,12 +89,12 @@ impl<'a> StackDeployment<'a> {
             signals: SignalListener::listen()?,
             goals: BTreeMap::new(),
             wait_results: BTreeMap::new(),
-            check_times: BTreeMap::new(),
+            health_check_timeouts: BTreeMap::new(),
             skipped: BTreeSet::new(),
             unfinished: BTreeMap::new(),
             queued: BTreeMap::new(),
             timed_out: BTreeSet::new(),
-            signal: None,
+            pending_signal: None,
             revisions: DeployedRevisions::default(),
             first_error: None,
         })
@@ -132,15 +137,15 @@ impl<'a> StackDeployment<'a> {
             ));
         }
         while let Some(member) = remaining.front().copied() {
-            let is_met = self.wait_for_dependencies(member, invocation).await?;
+            let dependencies_met = self.wait_for_dependencies(member, invocation).await?;
             remaining.pop_front();
-            if is_met {
-                Box::pin(self.write_now(member, invocation)).await?
+            if dependencies_met {
+                Box::pin(self.write_unqueued(member, invocation)).await?
             } else {
                 self.skip_service(member, invocation)
             }
         }
-        if self.signal.is_some() { Ok(()) } else { self.fail_if_superseded().await }
+        if self.pending_signal.is_some() { Ok(()) } else { self.fail_if_superseded().await }
     }
 
     /// Sends services until it reaches one that has to wait and that the managers cannot queue. Only a second signal
@@ -153,7 +158,7 @@ impl<'a> StackDeployment<'a> {
         while let Some(member) = remaining.front().copied() {
             if let Some(signal) = self.signals.next().now_or_never() {
                 // The kernel and the shell each send a SIGHUP when one terminal closes.
-                if self.signal.replace(signal).is_some() && signal != SignalKind::hangup() {
+                if self.pending_signal.replace(signal).is_some() && signal != SignalKind::hangup() {
                     return Err(interrupted_error(signal, "interrupted", &self.stack.name));
                 }
                 invocation
@@ -166,16 +171,17 @@ impl<'a> StackDeployment<'a> {
                 .map(|dependency| &dependency.service)
                 .chain(self.queued.keys());
             let positions: BTreeSet<_> =
-                keys.filter_map(|key| self.positions.get(key.as_str())).collect();
+                keys.filter_map(|key| self.service_indexes.get(key.as_str())).collect();
             let candidates = positions.into_iter().map(|position| &self.stack.services[*position]);
             let after = order::dependencies(member, candidates, &self.cluster, &self.unfinished);
-            // While the service is queued, no service would serve the ports and routes that others release for it.
+            // A service that takes over a port or route cannot be queued: the old owner releases it first, so it would
+            // be unserved for as long as the change waits in the queue.
             if !after.is_empty() && !self.conflicting_services(member).is_empty() {
                 break;
             }
             remaining.pop_front();
             if after.is_empty() {
-                Box::pin(self.write_now(member, invocation)).await?;
+                Box::pin(self.write_unqueued(member, invocation)).await?;
             } else {
                 Box::pin(self.write_service(member, &after, invocation)).await?;
             }

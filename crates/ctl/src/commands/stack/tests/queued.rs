@@ -13,7 +13,7 @@ use super::{WEB, deployed_specs, run, service, stored_service, with_service};
 use crate::testing;
 use crate::testing::fake::{FakeManager, ManagerScript};
 
-const CHAIN: &str = "\
+const APP_DEPENDS_ON_DB: &str = "\
 services:
   db: {image: db:1}
   app: {image: app:1, depends_on: {db: {condition: service_healthy}}}
@@ -64,7 +64,7 @@ fn with_task_state(state: &str) -> ManagerScript {
 #[test]
 fn detached_deploy_sends_all_services_without_waiting() {
     let text = format!(
-        "{CHAIN}  proxy: {{image: a, volumes: ['up:/up'], depends_on: {{app: {{condition: service_started, \
+        "{APP_DEPENDS_ON_DB}  proxy: {{image: a, volumes: ['up:/up'], depends_on: {{app: {{condition: service_started, \
          required: false}}}}}}\n  backup: {{image: a, volumes: ['up:/up']}}\n  mail: {{image: a}}\nvolumes: {{up: }}\n"
     );
     let (output, manager) = run(ManagerScript::default(), &text, &["deploy", "--detach"]);
@@ -85,7 +85,7 @@ fn detached_deploy_sends_all_services_without_waiting() {
 
 #[test]
 fn port_takeover_waits_for_queued_owner() {
-    let text = format!("{CHAIN}  web: {{image: a, ports: ['80:80']}}\n");
+    let text = format!("{APP_DEPENDS_ON_DB}  web: {{image: a, ports: ['80:80']}}\n");
     let mut app = service("shop_app", "shop", 80);
     app.spec.as_mut().unwrap().ports = app.ports.clone();
     let (output, manager) = run(with_service(app), &text, &["deploy", "--detach"]);
@@ -97,7 +97,7 @@ fn port_takeover_waits_for_queued_owner() {
 #[test]
 fn dependency_timeout_leaves_change_queued() {
     let (output, manager) =
-        run(with_task_state("pending"), CHAIN, &["deploy", "--wait-timeout", "100ms"]);
+        run(with_task_state("pending"), APP_DEPENDS_ON_DB, &["deploy", "--wait-timeout", "100ms"]);
     assert!(output.code == 4 && output.err.contains("shop_app stays queued"), "{}", output.err);
     assert!(manager.received::<WithdrawQueuedChangesRequest>().is_empty());
 }
@@ -111,7 +111,7 @@ fn deploy_reports_why_a_queued_change_failed() {
             (list_calls > 1).then(|| queued_app("port 80 is taken")).into_iter().collect();
         Ok(ListQueuedChangesResponse { changes, index: 1 })
     });
-    let (output, _manager) = run(script, CHAIN, &["deploy", "--settle", "0s"]);
+    let (output, _manager) = run(script, APP_DEPENDS_ON_DB, &["deploy", "--settle", "0s"]);
     assert!(
         output.code == 1 && output.err.contains("services.app: port 80 is taken"),
         "{}",
@@ -128,7 +128,8 @@ fn detached_deploy_with_wait_queued_reports_a_failed_change() {
         let changes = (list_calls > 1).then(|| queued_app("shop_db failed")).into_iter().collect();
         Ok(ListQueuedChangesResponse { changes, index: 1 })
     });
-    let (output, _manager) = run(script, CHAIN, &["deploy", "--detach", "--wait-queued"]);
+    let (output, _manager) =
+        run(script, APP_DEPENDS_ON_DB, &["deploy", "--detach", "--wait-queued"]);
     assert!(
         output.code == 1 && output.err.contains("services.app: shop_db failed"),
         "{}",
@@ -141,7 +142,7 @@ fn deploy_fails_when_its_change_is_withdrawn() {
     let script = with_task_state("pending").with_failure::<GetServiceRequest, GetServiceResponse>(
         ApiError::not_found("service", "s1"),
     );
-    let (output, _manager) = run(script, CHAIN, &["deploy"]);
+    let (output, _manager) = run(script, APP_DEPENDS_ON_DB, &["deploy"]);
     assert!(output.code == 1 && output.err.contains("shop_app was withdrawn"), "{}", output.err);
     assert!(!output.err.contains("stays queued"), "{}", output.err);
 }
@@ -151,7 +152,7 @@ fn diff_and_dry_run_warn_about_queued_changes() {
     for args in [&["diff"][..], &["deploy", "--dry-run"]] {
         let (output, _manager) = run(
             ManagerScript { queue: vec![queued_app("")], ..ManagerScript::default() },
-            CHAIN,
+            APP_DEPENDS_ON_DB,
             args,
         );
         assert!(

@@ -5,7 +5,7 @@ use cluster_values::route::format_route;
 
 use super::*;
 
-const LABELLED: &str =
+const TRAEFIK_LABELS_FILE: &str =
     "services:\n  web: {image: web:1, labels: ['traefik.http.routers.a.rule=Host(`a.test`)']}\n";
 
 fn compose_file(a: &str, b: &str) -> String {
@@ -13,7 +13,7 @@ fn compose_file(a: &str, b: &str) -> String {
 }
 
 /// Returns a script in which the services of this file are deployed, with their names as ids.
-fn deployed(text: &str) -> ManagerScript {
+fn deployed_script(text: &str) -> ManagerScript {
     let (_, manager) = run(ManagerScript::default(), text, &["deploy", "--detach"]);
     let service = |request: CreateServiceRequest| {
         let spec = request.spec.unwrap();
@@ -33,7 +33,7 @@ fn deployed(text: &str) -> ManagerScript {
 /// request has any.
 fn updates(before: &str, after: &str) -> Vec<String> {
     let args = ["deploy", "--detach", "--resolve-image=never"];
-    let (output, manager) = run(deployed(before), after, &args);
+    let (output, manager) = run(deployed_script(before), after, &args);
     assert_eq!(output.code, 0, "{}", output.err);
     let line = |request: UpdateServiceRequest| {
         let ports: Vec<u32> =
@@ -54,7 +54,7 @@ fn route_only_change_updates_the_service() {
     assert_eq!(updates(&before, &after), ["shop_a [] a.test,sticky"]);
     assert_eq!(updates(&before, &compose_file("", "")), ["shop_a [] "]);
     for args in [&["diff"][..], &["deploy", "--dry-run"]] {
-        let (output, _manager) = run(deployed(&before), &after, args);
+        let (output, _manager) = run(deployed_script(&before), &after, args);
         let row = output.out.lines().find(|line| line.ends_with("a.test,sticky"));
         assert!(row.is_some_and(|row| row.contains("routes   a.test ")), "{}", output.out);
     }
@@ -112,7 +112,8 @@ fn route_conflicts_are_rejected_before_any_change() {
 
 #[test]
 fn traefik_labels_become_routes() {
-    let (output, manager) = run(ManagerScript::default(), LABELLED, &["deploy", "--detach"]);
+    let (output, manager) =
+        run(ManagerScript::default(), TRAEFIK_LABELS_FILE, &["deploy", "--detach"]);
     assert!(manager.received::<CreateServiceRequest>()[0].routing.is_some(), "{}", output.err);
 }
 

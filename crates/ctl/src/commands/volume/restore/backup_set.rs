@@ -60,7 +60,8 @@ impl BackupSetMember {
                 ));
             }
         }
-        // Replicas on one node are independent of each other, unless they share a part.
+        // Replicas on one node are independent, so keep only the parts of the target's own slot. If there is a part
+        // named `all`, which all replicas share, keep every part.
         let is_shared = members.iter().any(|(name, _)| *name == "all");
         members.retain(|(name, member)| {
             member.full_name != target.full_name && (is_shared || *name == own_part.name)
@@ -70,8 +71,9 @@ impl BackupSetMember {
 }
 
 impl PartnerBackups {
-    /// Returns no partners without `--together`, because scripts rely on a restore changing only the named part. Parts
-    /// that no longer exist are left out, because nothing can be restored into them.
+    /// Fetches the backups of the partners. Without `--together` the result is empty, because scripts rely on a restore
+    /// changing only the named part. Parts that no longer exist are left out, because nothing can be restored into
+    /// them.
     pub async fn fetch(
         args: &VolumeRestoreArgs,
         own_backups: &ListBackupsResponse,

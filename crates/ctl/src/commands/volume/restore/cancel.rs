@@ -30,7 +30,7 @@ pub async fn run(
     match output {
         OutputFormat::Json => invocation.printer.json(&CancelView { cancelled: response.parts }),
         OutputFormat::Table => {
-            response.parts.iter().try_for_each(|name| invocation.printer.data(name))
+            response.parts.iter().try_for_each(|name| invocation.printer.print_line(name))
         }
     }
 }

@@ -11,11 +11,11 @@ use cluster_wire::states::{CopyStatus, HasState};
 use super::VolumeRestoreArgs;
 use super::source::{RestoreSource, RestoreTarget};
 use crate::commands::volume::SET_ASIDE_DAYS;
-use crate::commands::volume::backups::restore_time;
+use crate::commands::volume::backups::format_restore_time;
 use crate::commands::volume::protection::is_btrfs;
 use crate::commands::volume::view::BackupView;
 use crate::local_time::UserTimeZone;
-use crate::text::ago;
+use crate::text::format_time_ago;
 
 const DISCONNECT_NOTICE: &str = "Its clients are disconnected meanwhile. That does not work with --network host, without \
                               nftables, or before release 0.4.0. In those cases, stop the clients first, or their \
@@ -55,7 +55,7 @@ pub fn describe(
     }
     if let Some(backup) = backup.filter(|backup| backup.bytes > 0) {
         let suffix = if is_dump { ", and what the command needs" } else { "" };
-        lines.push(format!("It takes {}{suffix}.", restore_time(backup.bytes)));
+        lines.push(format!("It takes {}{suffix}.", format_restore_time(backup.bytes)));
     }
     if backup.is_some_and(|backup| backup.method == "in-use") {
         lines
@@ -65,8 +65,13 @@ pub fn describe(
 }
 
 fn describe_source(full_name: &str, source: &RestoreSource, now_ms: u64) -> String {
-    let format_time =
-        |at_ms| format!("{}, {}", UserTimeZone::local_or_utc().format(at_ms), ago(at_ms, now_ms));
+    let format_time = |at_ms| {
+        format!(
+            "{}, {}",
+            UserTimeZone::local_or_utc().format(at_ms),
+            format_time_ago(at_ms, now_ms)
+        )
+    };
     match source {
         RestoreSource::Backup(backup) => {
             let backup = BackupView::from(backup.clone());

@@ -67,7 +67,7 @@ impl RestoreSource {
     ) -> Result<(String, Self, Vec<BackupSetMember>), Error> {
         if let Some(number) = aside_number.or(args.snapshot) {
             let (full_name, source) =
-                find_on_nodes(part_arg, number, aside_number.is_some(), volumes)?;
+                find_snapshot_or_set_aside(part_arg, number, aside_number.is_some(), volumes)?;
             let members = match &source {
                 Self::SetAside(aside) if args.together => BackupSetMember::set_aside_with(
                     &RestoreTarget::lookup(full_name.clone(), volumes),
@@ -137,7 +137,7 @@ impl RestoreSource {
 }
 
 /// Finds a snapshot or set-aside data by number. Unlike backups, both are stored on the part's nodes.
-fn find_on_nodes(
+fn find_snapshot_or_set_aside(
     part_arg: &str,
     number: u64,
     is_aside: bool,
@@ -171,7 +171,8 @@ fn find_on_nodes(
     Ok((full_name, found.ok_or_else(|| Error::refused(message).hint(hint))?))
 }
 
-/// Selects a backup by id prefix, or else the newest one at or before `at_ms`. The error text follows the part's name.
+/// Selects a backup by id prefix, or else the newest one at or before `at_ms`. The error is a sentence without a
+/// subject, such as "has no backup"; the caller prepends the part's name.
 fn select_backup(
     mut backups: Vec<Backup>,
     id: Option<&str>,
@@ -189,7 +190,8 @@ fn select_backup(
             (None, _) => Err(format!("has no backup `{}`", excerpt(id))),
         };
     }
-    // A repeated restore must not bring back the data that the first restore replaced.
+    // Skip the dumps that a restore takes of the data that it overwrites. Otherwise a repeated restore would bring that
+    // data back.
     backups.retain(|backup| backup.method != SET_ASIDE_METHOD);
     // Compare whole seconds, so that a time copied from a listing selects that backup.
     backups.retain(|backup| at_ms.is_none_or(|at_ms| backup.at_ms / 1000 <= at_ms / 1000));

@@ -37,7 +37,7 @@ pub struct Calls {
 }
 
 impl Calls {
-    /// Starts an exec on behalf of the calling task, and aborts it if the task loses the required scope.
+    /// Starts an exec on behalf of the calling task, and aborts the exec if the task loses the required access level.
     async fn run_program(
         &self,
         start: pb::ExecStart,

@@ -1,8 +1,10 @@
 //! Reads the permissions of a task's Docker socket from the state.
 //!
-//! The socket must be enabled both in the task's revision and in the service's current revision, so that revoking it
-//! does not wait for a rollout. Each launch (run) of a scheduled job is a child service with a copy of the job's spec.
-//! For its tasks, the current revision is read from the parent.
+//! The socket must be enabled both in the task's revision and in the service's current revision, so that revoking
+//! access does not wait for a rollout.
+//!
+//! Each launch (run) of a scheduled job is a child service with a copy of the job's spec. For the tasks of a launch,
+//! the current revision is therefore read from the parent service.
 
 use std::time::Duration;
 
@@ -54,6 +56,7 @@ impl GrantSource for TaskGrants {
 
 struct SocketAccess<'a> {
     socket: &'a DockerSocket,
+    /// The task's service or, for a launch, the parent service.
     owner: &'a Service,
 }
 

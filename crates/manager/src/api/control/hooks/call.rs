@@ -82,9 +82,10 @@ async fn deploy(
     request: pb::CallHookRequest,
 ) -> Result<(StatusCode, Value), HookError> {
     let (service, mut spec) = prepare_update(context, limiter, &request).await?;
-    // Unlike a user, the caller reads no warnings, so a tag that does not exist must not replace a running image.
+    // For a user, a failed digest lookup is only a warning. The caller of a hook reads no warnings, so here it is an
+    // error: a tag that does not exist must not replace a running image.
     spec.task.container.options.image_digest = None;
-    let lookup_error = images::try_pin(context, &mut spec).await.err();
+    let lookup_error = images::try_pin_digest(context, &mut spec).await.err();
     let container = &spec.task.container;
     if container.options.image_digest.is_none() && !container.image.contains('@') {
         let reason = lookup_error.as_deref().unwrap_or("no worker could look the image up");
@@ -135,8 +136,8 @@ async fn prepare_update(
         "" => None,
         tag => Some(with_tag(&service.spec.task.container.image, tag)?),
     };
-    // Calls without a tag may wait. A registry calls once for each pushed tag, names no tag in the URL, and does not
-    // retry when rejected. The tag that the service runs may be the last one pushed.
+    // A call without a tag is delayed instead of rejected. Such calls come from a registry, which sends one for each
+    // pushed tag and never retries. Rejecting the last call could miss the push of the tag that the service runs.
     let Some(delay) = limiter.admit(service.id, image.is_none(), Instant::now()) else {
         let reason = format!("one call each {} s; try again", MIN_CALL_INTERVAL.as_secs());
         return Err(HookError(StatusCode::TOO_MANY_REQUESTS, reason));

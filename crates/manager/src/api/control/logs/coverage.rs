@@ -12,7 +12,7 @@ const WORKERS_HEADER: &str = "cluster-log-workers";
 /// Maximum number of workers in the header. Further workers count as possibly missing.
 const HEADER_WORKERS_MAX: usize = 256;
 
-pub fn write_header(metadata: &mut MetadataMap, workers: &[NodeId]) {
+pub fn write_workers_header(metadata: &mut MetadataMap, workers: &[NodeId]) {
     let ids: Vec<_> = workers.iter().take(HEADER_WORKERS_MAX).map(NodeId::to_string).collect();
     if let Ok(value) = ids.join(",").parse() {
         metadata.insert(WORKERS_HEADER, value);
@@ -35,7 +35,7 @@ impl WorkerCoverage {
     }
 
     /// Records the response headers of one manager, or `None` if it did not respond.
-    pub fn record(&self, metadata: Option<&MetadataMap>) {
+    pub fn record_response(&self, metadata: Option<&MetadataMap>) {
         let ids = metadata
             .and_then(|headers| headers.get(WORKERS_HEADER)?.to_str().ok())
             .unwrap_or_default();
@@ -48,7 +48,7 @@ impl WorkerCoverage {
     }
 
     /// Waits until it is known whether all workers are covered.
-    pub async fn is_complete(&self) -> bool {
+    pub async fn covers_all_workers(&self) -> bool {
         let mut receiver = self.0.subscribe();
         let result =
             receiver.wait_for(|pending| pending.workers.is_empty() || pending.managers == 0).await;

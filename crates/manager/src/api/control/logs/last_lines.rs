@@ -47,7 +47,7 @@ pub async fn merge_last_lines(
     context: ManagerContext,
     subject: LogSubject,
     request: pb::LogsRequest,
-    mut direct: LogStream,
+    mut live_lines: LogStream,
     lines: LogSender,
 ) {
     let mut offline = offline_tasks(&context.raft.view().state, &subject);
@@ -57,20 +57,21 @@ pub async fn merge_last_lines(
         let mut all = if follow {
             let cached = async move {
                 let cached = fetch_from_keepers(&context, &request, &offline).await;
-                stream::iter(to_log_items(&offline, cached, context.clock.date_ms()))
+                stream::iter(to_log_items(&offline, cached, context.clock.wall_clock_ms()))
             };
-            stream::select(direct, stream::once(cached).flatten()).boxed()
+            stream::select(live_lines, stream::once(cached).flatten()).boxed()
         } else {
             // The first item arrives when every worker has responded or timed out.
             let (first, mut cached) =
-                tokio::join!(direct.next(), fetch_from_keepers(&context, &request, &offline));
+                tokio::join!(live_lines.next(), fetch_from_keepers(&context, &request, &offline));
             // Also cover the nodes that went down during that wait.
             let mut newly_offline = offline_tasks(&context.raft.view().state, &subject);
             newly_offline.retain(|entry| !requested.contains(&entry.task.to_string()));
             cached.extend(fetch_from_keepers(&context, &request, &newly_offline).await);
             offline.extend(newly_offline);
-            let cached = stream::iter(to_log_items(&offline, cached, context.clock.date_ms()));
-            let sources = [stream::iter(first).chain(direct).boxed(), cached.boxed()];
+            let cached =
+                stream::iter(to_log_items(&offline, cached, context.clock.wall_clock_ms()));
+            let sources = [stream::iter(first).chain(live_lines).boxed(), cached.boxed()];
             merge_sorted(stream::iter(sources).boxed(), item_timestamp, None)
         };
         // A node that is marked down may still respond. Its lines then precede the keeper's copies, which are dropped.
@@ -122,7 +123,7 @@ async fn fetch_from_keepers(
         nodes.contains(&entry.node) || (nodes.len() < NODES_MAX && nodes.insert(entry.node))
     });
     let tasks: Vec<TaskId> = requested.take(TASKS_MAX).map(|entry| entry.task).collect();
-    if nodes.iter().all(|node| logs.keepers.candidates(*node).is_empty()) {
+    if nodes.iter().all(|node| logs.keepers.possible_keepers(*node).is_empty()) {
         return LinesByTask::new();
     }
     // An unresponsive keeper must not delay the other keepers, so their lines are merged as in follow mode.
@@ -134,8 +135,8 @@ async fn fetch_from_keepers(
         ..Default::default()
     };
     let state = context.raft.view().state;
-    let others = context.peers.others(&state).map(|manager| {
-        let (address, request, lines) = (manager.address.clone(), &request, lines.open());
+    let others = context.peers.other_managers(&state).map(|manager| {
+        let (address, request, lines) = (manager.address.clone(), &request, lines.add_source());
         async move {
             let Some(response) = open_peer_stream(context, &address, request).await else { return };
             let mut stream = response.into_inner();
@@ -152,8 +153,8 @@ async fn fetch_from_keepers(
         while let Some(response) = responses.next().await {
             let Ok(pb::LogsResponse { item: Some(Item::Line(line)) }) = response else { continue };
             let key = (line.task_id.clone(), line.node_name.clone());
-            // New responses are accepted only up to half the limit, so that started ones can finish. A response is
-            // never larger than one task's last lines.
+            // The lines of a new (task, keeper) pair are accepted only up to half the limit, so that the pairs already
+            // being received have capacity to finish. One pair never has more than one task's last lines.
             let limit = if by_keeper.contains_key(&key) { BYTES_MAX } else { BYTES_MAX / 2 };
             if bytes < limit {
                 bytes += size_of_val(&line) + line.encoded_len();
@@ -165,14 +166,16 @@ async fn fetch_from_keepers(
     let mut cached = LinesByTask::new();
     for ((task, _), lines) in by_keeper {
         let best = cached.entry(task).or_default();
-        if (kept_until(&lines), lines.len()) > (kept_until(best), best.len()) {
+        if (newest_kept_line_nanos(&lines), lines.len())
+            > (newest_kept_line_nanos(best), best.len())
+        {
             *best = lines;
         }
     }
     cached
 }
 
-fn kept_until(lines: &[pb::LogLine]) -> u64 {
+fn newest_kept_line_nanos(lines: &[pb::LogLine]) -> u64 {
     lines.first().map_or(0, |line| line.kept_until_unix_nanos)
 }
 

@@ -88,7 +88,8 @@ pub fn with_related_objects(
     write: ServiceWrite,
     related: RelatedObjects,
 ) -> ServiceWrite {
-    // This manager may lag behind the manager from which the client read the service.
+    // Empty routing is dropped unless the service may have routes to remove. A service that is unknown or older here
+    // than in the request may have routes, because this manager can lag behind the one from which the client read.
     let may_have_routes = matches!(&write.change, ServiceChange::Update { id, version, .. }
         if state.service(*id).is_none_or(|service| service.routed.is_some() || service.version < *version));
     let routing =
@@ -155,7 +156,7 @@ fn lacks_protection(existing: &ProtectionSpec, requested: &ProtectionSpec) -> bo
 }
 
 /// Returns a warning if the update settings run old and new tasks side by side, but a volume prevents that.
-pub fn order_warning(state: &State, id: ServiceId) -> Option<String> {
+pub fn update_order_warning(state: &State, id: ServiceId) -> Option<String> {
     let service = state.service(id)?;
     let update = &service.spec.update;
     let wants_overlap = update.order == UpdateOrder::StartFirst || update.canary > 0;

@@ -17,12 +17,12 @@ pub fn resolve_role_constraints(
     for requested in constraints.filter(|constraint| constraint.key == ConstraintKey::NodeRole) {
         let host_role =
             Constraint { key: ConstraintKey::MachineRole, rule: requested.rule.clone() };
-        let is_met =
+        let matches_any_node =
             |constraint: &Constraint| state.nodes().any(|node| constraint.matches_node(node));
-        let keeps_meaning = !before.contains(&host_role)
-            && is_met(requested)
-            && (before.contains(requested) || !is_met(&host_role));
-        if !keeps_meaning {
+        let keeps_old_meaning = !before.contains(&host_role)
+            && matches_any_node(requested)
+            && (before.contains(requested) || !matches_any_node(&host_role));
+        if !keeps_old_meaning {
             *requested = host_role;
         }
     }

@@ -44,8 +44,8 @@ pub(super) fn build_restore(
             return Err(ApiError::invalid_field("partners", problem));
         }
         let (at, part) = locate_part(state, &member.volume, &member.part)?;
-        let form = state.volume(&at.volume).and_then(|volume| volume.next_storage(part));
-        if let Some(node) = node.filter(|_| form == Some(StorageKind::Btrfs)) {
+        let storage_kind = state.volume(&at.volume).and_then(|volume| volume.next_storage(part));
+        if let Some(node) = node.filter(|_| storage_kind == Some(StorageKind::Btrfs)) {
             btrfs::check_node(state, &at.volume, node)?;
         }
         // All members whose home is down or removed must be restored to the same node.

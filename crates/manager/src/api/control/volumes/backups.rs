@@ -21,7 +21,7 @@ use cluster_restic::{InvalidTarget, RepositoryTarget};
 use cluster_wire::backups::is_dump;
 use cluster_wire::{ApiError, Code};
 
-use super::{btrfs, change, find_part, find_worker, locate_part, reject_plain_volume};
+use super::{btrfs, find_part, find_worker, locate_part, propose_data_change, reject_plain_volume};
 use crate::backup_passwords;
 use crate::context::ManagerContext;
 use crate::dispatch::volumes::repository;
@@ -78,11 +78,12 @@ pub async fn update_data_settings(
             );
             return Err(ApiError::invalid_field("backup_to", problem));
         }
-        // Separate the passwords before the first target is set, so that no worker ever receives the backup key. This
-        // fails while a manager is too old or unreachable, and the leader then does it later.
+        // Switch to derived repository passwords (see `backup_passwords`) before the first target is set, so that no
+        // worker ever receives the backup key. The switch fails while a manager is too old or unreachable; the leader
+        // then makes it later.
         if settings.backup_key.is_none()
             && !settings.backup_to.is_empty()
-            && let Err(failure) = change(context, DataChange::SeparatePasswords).await
+            && let Err(failure) = propose_data_change(context, DataChange::SeparatePasswords).await
         {
             tracing::info!(reason = %failure, "workers receive the backup key for now");
         }
@@ -90,17 +91,20 @@ pub async fn update_data_settings(
     let second_copy = volume_copies.map(|copies| copies == 2);
     let key = Secret::new(ids::request_id() + &ids::request_id());
     if let Some(next) = &backup_to {
-        Box::pin(remember_target(context, next)).await?;
+        Box::pin(record_former_backup_target(context, next)).await?;
     }
-    change(context, DataChange::Settings { backup_to, backup_credentials, second_copy, key })
-        .await?;
+    propose_data_change(
+        context,
+        DataChange::Settings { backup_to, backup_credentials, second_copy, key },
+    )
+    .await?;
     tracing::info!("volume data settings changed");
     Ok(pb::UpdateDataSettingsResponse {})
 }
 
 /// Before the target changes, records which parts have backups at the current target, so that such a part does not
 /// start empty after the loss of its node.
-async fn remember_target(context: &ManagerContext, next: &str) -> Result<(), ApiError> {
+async fn record_former_backup_target(context: &ManagerContext, next: &str) -> Result<(), ApiError> {
     let state = context.read(false).await?.state;
     let has_backups = state
         .volumes()
@@ -108,7 +112,7 @@ async fn remember_target(context: &ManagerContext, next: &str) -> Result<(), Api
     if !has_backups || state.data_settings().backup_to == next {
         return Ok(());
     }
-    match change(context, DataChange::RememberBackupTarget).await {
+    match propose_data_change(context, DataChange::RememberBackupTarget).await {
         // The target can also be changed while a manager still runs 0.3.0.
         Err(failure) if failure.code == Code::NotUnderstood => Ok(()),
         other => other,
@@ -149,7 +153,7 @@ pub async fn back_up_volume(
     context: &ManagerContext,
     request: pb::BackUpVolumeRequest,
 ) -> Result<pb::BackUpVolumeResponse, ApiError> {
-    let state = read_state_with_target(context, &request.volume).await?;
+    let state = read_state_for_backups(context, &request.volume).await?;
     let (at, part) = locate_part(&state, &request.volume, &request.part)?;
     let work = if request.verify { BackupOperation::Verify } else { BackupOperation::Backup };
     if let Some(run) = part.backups.run.as_ref().filter(|run| run.work == work) {
@@ -168,8 +172,8 @@ pub async fn back_up_volume(
     }
     let group =
         PartGroups::from_state(&state).group_of(&at.volume, at.part).cloned().unwrap_or_default();
-    let partners = backup_sets::set_members(&state, &group, &at, work).map_err(not_now)?;
-    change(context, backup_sets::start_backup(&state, &at, run, &partners)).await?;
+    let partners = backup_sets::backup_set_members(&state, &group, &at, work).map_err(not_now)?;
+    propose_data_change(context, backup_sets::start_backup(&state, &at, run, &partners)).await?;
     // While a manager is too old for backup sets, the part is backed up alone.
     let set = context.raft.with_view(|view| {
         let part = view.state.volume(&at.volume)?.parts.get(&at.part)?;
@@ -184,7 +188,7 @@ pub async fn list_backups(
     context: &ManagerContext,
     request: pb::ListBackupsRequest,
 ) -> Result<pb::ListBackupsResponse, ApiError> {
-    let state = read_state_with_target(context, &request.volume).await?;
+    let state = read_state_for_backups(context, &request.volume).await?;
     let name = parse_backup_part(&state, &request.volume, &request.part)?;
     let part = state.volume(&request.volume).and_then(|volume| volume.parts.get(&name));
     let node = backups::repository_readers(&state, part).next().ok_or_else(no_worker_error)?;
@@ -216,8 +220,8 @@ pub async fn list_backups(
     })
 }
 
-/// Adds the workers' password to a repository. The leader does this only for existing parts, so a repository that 0.3.0
-/// created for a removed volume gets it here. Returns whether the password was added.
+/// Adds the workers' password to a repository, and returns whether it was added. The leader adds the password only to
+/// the repositories of existing parts, so a repository that 0.3.0 created for a since removed volume lacks it.
 async fn add_worker_password(state: &State, address: &str) -> bool {
     let settings = state.data_settings();
     let repository = backup_passwords::repository(state, address).ok();
@@ -248,7 +252,7 @@ pub async fn restore_volume(
         (!request.node.is_empty()).then(|| find_worker(&state, &request.node)).transpose()?;
     if !request.partners.is_empty() {
         let (part, restore) = super::backup_sets::build_restore(&state, &request, node, ticket)?;
-        change(context, restore).await?;
+        propose_data_change(context, restore).await?;
         tracing::info!(part, "backup set restore requested");
         return Ok(pb::RestoreVolumeResponse { part, ticket });
     }
@@ -262,13 +266,13 @@ pub async fn restore_volume(
                 failure
             })?;
         let (part, home_is_off) = (at.to_string(), request.home_is_off);
-        let form = state.volume(&at.volume).and_then(|volume| volume.next_storage(stored));
-        if let Some(node) = node.filter(|_| form == Some(StorageKind::Btrfs)) {
+        let storage_kind = state.volume(&at.volume).and_then(|volume| volume.next_storage(stored));
+        if let Some(node) = node.filter(|_| storage_kind == Some(StorageKind::Btrfs)) {
             btrfs::check_node(&state, &at.volume, node)?;
         }
         let node = node.or_else(|| pick_new_home(&state, &at));
         let restore = PartChange::Restore { from, node, home_is_off, ticket };
-        change(context, DataChange::Part { at, change: restore }).await?;
+        propose_data_change(context, DataChange::Part { at, change: restore }).await?;
         tracing::info!(part, "volume restore requested");
         return Ok(pb::RestoreVolumeResponse { part, ticket });
     }
@@ -303,7 +307,11 @@ pub async fn restore_volume(
     let part_label =
         format!("{name}/{}", if part == PartName::All { part } else { PartName::Slot(1) });
     let spec = Box::new(spec);
-    change(context, DataChange::RestoreAs { name, spec, volume, part, from, node, ticket }).await?;
+    propose_data_change(
+        context,
+        DataChange::RestoreAs { name, spec, volume, part, from, node, ticket },
+    )
+    .await?;
     Ok(pb::RestoreVolumeResponse { part: part_label, ticket })
 }
 
@@ -366,7 +374,7 @@ fn parse_backup_part(state: &State, volume: &str, part: &str) -> Result<PartName
     })
 }
 
-async fn read_state_with_target(context: &ManagerContext, volume: &str) -> Result<State, ApiError> {
+async fn read_state_for_backups(context: &ManagerContext, volume: &str) -> Result<State, ApiError> {
     reject_plain_volume(context, volume).await?;
     let state = context.read(false).await?.state;
     if state.data_settings().backup_to.is_empty() { Err(no_target_error()) } else { Ok(state) }

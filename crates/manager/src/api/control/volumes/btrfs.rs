@@ -1,6 +1,7 @@
 //! Admission checks that reject volumes which need btrfs if the workers cannot provide it.
 //!
-//! These checks are not part of `apply`, which must give the same results as releases that do not know this capability.
+//! These checks are not part of `apply`: older managers do not know which workers lack btrfs, and `apply` must give the
+//! same result on every manager.
 
 use cluster_model::volume::VolumeSpec;
 use cluster_model::{NodeId, State};

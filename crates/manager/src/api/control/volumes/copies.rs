@@ -15,7 +15,7 @@ use cluster_planner::data::{
 };
 use cluster_wire::{ApiError, Code};
 
-use super::{change, locate_part, node_name, protection};
+use super::{locate_part, node_name, propose_data_change, protection};
 use crate::api::control::service::reject_removed_volumes;
 use crate::context::ManagerContext;
 use crate::ids::random_id;
@@ -51,7 +51,8 @@ pub async fn take_over_volume(
     });
     if !is_requested {
         let accepts_loss = request.accept_loss;
-        change(context, DataChange::OrderTakeover { parts, cause, accepts_loss }).await?;
+        propose_data_change(context, DataChange::OrderTakeover { parts, cause, accepts_loss })
+            .await?;
         tracing::info!(part = %at, ?cause, accepts_loss, "takeover by the second copy requested");
     }
     Ok(response)
@@ -109,7 +110,7 @@ pub async fn roll_back_data(
         version
     } else {
         // A service that already has the revision keeps its version, which is then older than the log index.
-        match Box::pin(context.change_data(change)).await? {
+        match Box::pin(context.propose_data_change(change)).await? {
             (_, ApplyReply::Service { version, .. }) => version,
             (index, _) => index,
         }

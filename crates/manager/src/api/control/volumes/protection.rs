@@ -16,7 +16,7 @@ use cluster_wire::ApiError;
 
 use super::node_name;
 use crate::context::ManagerContext;
-use crate::dispatch::volumes::measure;
+use crate::dispatch::volumes::measure_parts;
 
 /// Returns a part in which only the protection fields are set. `age_ms` is the age of the second copy as its node
 /// reports it.
@@ -50,7 +50,7 @@ pub(super) fn protection_to_pb(
         restoring: part.restore.is_some(),
         restored: part.restored.as_ref().map(outcome_to_pb),
         rollback_remedy: state
-            .failed_rollback(part)
+            .service_with_failed_rollback(part)
             .map(failed_rollback_remedy)
             .unwrap_or_default(),
         awaits_finish: part.transfer.as_ref().is_some_and(|transfer| transfer.awaits_finish),
@@ -73,7 +73,7 @@ fn second_copy_to_pb(
         node: node_name(state, second_copy.node),
         state: second_copy.state.to_string(),
         age_ms: age_ms.or(as_of_ms.map(|at_ms| now_ms.saturating_sub(at_ms))),
-        node_down: state.is_down(second_copy.node),
+        node_down: state.is_node_down(second_copy.node),
         trouble: second_copy.trouble.clone().unwrap_or_default(),
         takes_over: second_copy.takeover.is_some(),
     }
@@ -115,14 +115,15 @@ pub(super) async fn with_conversion_size(
 ) -> Result<VolumeSpec, ApiError> {
     let is_directory =
         |part: &Part| volume.part_storage(part) == StorageKind::Folder && part.written;
-    let is_new = spec.protection.needs_btrfs() && !volume.spec.protection.needs_btrfs();
-    if !is_new || !volume.parts.values().any(is_directory) {
+    let newly_needs_btrfs = spec.protection.needs_btrfs() && !volume.spec.protection.needs_btrfs();
+    if !newly_needs_btrfs || !volume.parts.values().any(is_directory) {
         return Ok(spec.with_valid_size());
     }
-    let measured = measure(&context.dispatch.images, state).await;
+    let measurements = measure_parts(&context.dispatch.images, state).await;
     let directories = volume.parts.iter().filter(|(_, part)| is_directory(part));
-    let used = directories
-        .map(|(part, stored)| measured.get(&(name.to_owned(), *part, stored.epoch))?.used_bytes);
+    let used = directories.map(|(part, stored)| {
+        measurements.get(&(name.to_owned(), *part, stored.epoch))?.used_bytes
+    });
     let max_used = used.collect::<Option<Vec<u64>>>().and_then(|used| used.into_iter().max());
     let reject = |problem: &str| Err(ApiError::invalid_field("size", problem));
     match (spec.size_bytes, max_used) {

@@ -6,7 +6,7 @@ use cluster_pb::control::v1 as pb;
 use cluster_planner::data::group::PartGroups;
 use cluster_wire::{ApiError, Code};
 
-use super::{change, locate_part, reject_plain_volume};
+use super::{locate_part, propose_data_change, reject_plain_volume};
 use crate::context::ManagerContext;
 
 pub async fn cancel_restore(
@@ -36,7 +36,7 @@ pub async fn cancel_restore(
         response.parts.push(at.to_string());
         restores.push((at, restore.ticket));
     }
-    change(context, DataChange::CancelRestores { restores }).await?;
+    propose_data_change(context, DataChange::CancelRestores { restores }).await?;
     tracing::info!(parts = ?response.parts, "restores were cancelled");
     Ok(response)
 }
@@ -50,7 +50,11 @@ pub async fn remove_set_aside(
     let state = context.read(false).await?.state;
     let (at, _) = locate_part(&state, &volume, &part)?;
     let name = format!("{at}~{number}");
-    change(context, DataChange::Part { at, change: PartChange::RemoveAside { number } }).await?;
+    propose_data_change(
+        context,
+        DataChange::Part { at, change: PartChange::RemoveAside { number } },
+    )
+    .await?;
     tracing::info!(name, "set-aside data was removed");
     Ok(pb::RemoveSetAsideResponse { name })
 }

@@ -20,7 +20,7 @@ enum WatchedObject {
     Task(TaskId),
 }
 
-pub fn pages<'a>(
+pub fn changed_object_pages<'a>(
     previous: &'a State,
     state: &'a State,
     with_revisions: bool,
@@ -48,7 +48,7 @@ pub fn pages<'a>(
                     bytes + add_object(service, &mut page.services, id, &mut page.services_gone)
                 }
                 WatchedObject::Task(id) => {
-                    let task = state.task(id).map(|task| encoder.task(task));
+                    let task = state.task(id).map(|task| encoder.encode(task));
                     add_object(task, &mut page.tasks, id, &mut page.tasks_gone)
                 }
             };
@@ -69,15 +69,17 @@ fn new_revisions(before: Option<&Service>, current: &Service) -> Option<ServiceR
         .then(|| ServiceRevisions { service_id: current.id.to_string(), tasks: tasks.collect() })
 }
 
-/// Returns the objects whose encoding may have changed. This includes the service and node of a changed task, because
-/// they show task counts, and the tasks of a node that went down or up, because tasks on a down node count as not
-/// running.
+/// Returns the objects whose encoding may have changed. Besides the changed objects, these are:
+/// - the service and the node of a changed task, because both show task counts;
+/// - the tasks of a node that went down or up, because tasks on a down node count as not running.
 fn changed_objects(previous: &State, state: &State) -> BTreeSet<WatchedObject> {
     let changes = state.changes(previous);
     let mut tasks: Vec<_> =
         changes.tasks.iter().map(|change| (change.task, change.service, change.node)).collect();
-    for node in
-        changes.nodes.iter().filter(|node| previous.is_down(**node) != state.is_down(**node))
+    for node in changes
+        .nodes
+        .iter()
+        .filter(|node| previous.is_node_down(**node) != state.is_node_down(**node))
     {
         tasks.extend(state.tasks_of_node(*node).map(|task| (task.id, task.service, task.node)));
     }

@@ -57,7 +57,7 @@ pub async fn watch_service(
             let update = build_response(&last, id, now_ms);
             // A node's liveness affects the counts and messages of its tasks. Most other node changes do not affect the
             // response.
-            if nodes_changed && is_same(&build_response(&before, id, now_ms), &update) {
+            if nodes_changed && has_same_objects(&build_response(&before, id, now_ms), &update) {
                 continue;
             }
             if sender.send(Ok(update)).await.is_err() {
@@ -69,7 +69,7 @@ pub async fn watch_service(
     Ok(ReceiverStream::new(receiver))
 }
 
-fn is_same(left: &WatchServiceResponse, right: &WatchServiceResponse) -> bool {
+fn has_same_objects(left: &WatchServiceResponse, right: &WatchServiceResponse) -> bool {
     (&left.service, &left.tasks) == (&right.service, &right.tasks)
 }
 
@@ -80,7 +80,7 @@ fn build_response(view: &StateView, id: ServiceId, now_ms: u64) -> WatchServiceR
     tasks.sort_by_key(|task| (!task.fills_slot(), task.slot, task.id));
     WatchServiceResponse {
         service: state.service(id).map(|service| object::service(state, service)),
-        tasks: tasks.iter().take(TASKS_MAX).map(|task| encoder.task(task)).collect(),
+        tasks: tasks.iter().take(TASKS_MAX).map(|task| encoder.encode(task)).collect(),
         index: view.applied_index,
     }
 }

@@ -35,7 +35,7 @@ impl OutboundHandler<'_> {
             match view.state.task(id).filter(|task| task.node == Some(self.worker.node)) {
                 Some(task) => tasks.extend(self.build_assignment(&view.state, task)),
                 None => {
-                    if let Some(sent) = self.sent.remove(&id) {
+                    if let Some(sent) = self.sent_tasks.remove(&id) {
                         self.forget_spec((sent.service, sent.revision));
                         removed.push(id.to_string());
                     }
@@ -57,7 +57,7 @@ impl OutboundHandler<'_> {
         view: &StateView,
         digest: &[u8],
     ) -> Result<(), ApiError> {
-        if !digest.is_empty() && self.adopt_if_digest_matches(&view.state, digest) {
+        if !digest.is_empty() && self.mark_sent_if_digest_matches(&view.state, digest) {
             self.send_secrets(&view.state).await?;
             self.sequence += 1;
             let (term, version, sequence) = (view.term, view.applied_index, self.sequence);
@@ -73,7 +73,7 @@ impl OutboundHandler<'_> {
     }
 
     /// Returns whether `digest` matches the node's current assignments, and if so records them as sent.
-    fn adopt_if_digest_matches(&mut self, state: &State, digest: &[u8]) -> bool {
+    fn mark_sent_if_digest_matches(&mut self, state: &State, digest: &[u8]) -> bool {
         let (tasks, version) = (state.tasks_of_node(self.worker.node), self.features.version);
         let all: BTreeMap<TaskId, AssignmentState> = tasks
             .filter_map(|task| {
@@ -86,27 +86,27 @@ impl OutboundHandler<'_> {
         for summary in all.values() {
             self.track_task(summary);
         }
-        self.sent = all;
+        self.sent_tasks = all;
         true
     }
 
-    /// Builds the assignment of a task. Returns `None` if it is unchanged since it was sent, or if the task is
-    /// withheld.
+    /// Builds the assignment of a task. Returns `None` if the task is unchanged since it was sent, or if the worker is
+    /// too old for it.
     fn build_assignment(&mut self, state: &State, task: &Task) -> Option<pb::Assignment> {
         let service = state.service(task.service)?;
-        if version_check::is_withheld(state, service, task, self.features.version) {
+        if version_check::must_withhold_task(state, service, task, self.features.version) {
             self.rejections
                 .extend(version_check::rejection_report(task, self.dispatch.clock.now_ms()));
             return None;
         }
         let summary = AssignmentState::new(service, task, self.features.version);
-        if self.sent.get(&task.id) == Some(&summary) {
+        if self.sent_tasks.get(&task.id) == Some(&summary) {
             return None;
         }
         let mut assignment =
             wire::assignment_to_pb(service, task, &summary, self.track_task(&summary));
         // A task-specific spec is sent only once: the worker keeps it with the task.
-        if !self.sent.contains_key(&task.id) {
+        if !self.sent_tasks.contains_key(&task.id) {
             let task_spec = expanded_spec(state, service, task);
             assignment.spec = task_spec.as_ref().map(task_spec_to_pb).or(assignment.spec);
         }
@@ -119,7 +119,7 @@ impl OutboundHandler<'_> {
         assignment.addresses = networks::task_addresses(state, task);
         assignment.volumes = volumes::task_volumes(state, task);
         assignment.gate = RolloutGate::for_task(state, service, task).map(wire::gate_to_pb);
-        self.sent.insert(task.id, summary);
+        self.sent_tasks.insert(task.id, summary);
         Some(assignment)
     }
 
@@ -134,16 +134,16 @@ impl OutboundHandler<'_> {
 
     /// Records the spec and the awaited endpoints version of a task. Returns whether the worker lacks the spec.
     fn track_task(&mut self, summary: &AssignmentState) -> bool {
-        if summary.withdrawn > self.withdrawn_version {
-            self.awaited_versions.insert(summary.withdrawn);
+        if summary.withdrawn_at_index > self.withdrawn_version {
+            self.awaited_versions.insert(summary.withdrawn_at_index);
         }
-        self.specs.insert((summary.service, summary.revision))
+        self.sent_specs.insert((summary.service, summary.revision))
     }
 
     /// Forgets a spec that no sent task uses, as the worker does.
     fn forget_spec(&mut self, revision: RevisionKey) {
-        if !self.sent.values().any(|sent| (sent.service, sent.revision) == revision) {
-            self.specs.remove(&revision);
+        if !self.sent_tasks.values().any(|sent| (sent.service, sent.revision) == revision) {
+            self.sent_specs.remove(&revision);
         }
     }
 
@@ -184,7 +184,7 @@ impl OutboundHandler<'_> {
 
     /// Sends the secrets and configs of the tasks that the next message assigns.
     async fn send_secrets(&mut self, state: &State) -> Result<(), ApiError> {
-        let live = self.sent.iter().filter(|(_, sent)| sent.desired < DesiredState::Shutdown);
+        let live = self.sent_tasks.iter().filter(|(_, sent)| sent.desired < DesiredState::Shutdown);
         let live = live.map(|(id, _)| *id);
         let used = secrets::files_for_tasks(state, self.worker.node, live, &self.secrets);
         self.secrets = used.keys().copied().collect();

@@ -32,10 +32,10 @@ impl OutboundHandler<'_> {
         let Some(cluster) = state.cluster() else { return Ok(()) };
         let addresses: Vec<String> =
             cluster.managers.values().map(|manager| manager.address.clone()).collect();
-        if addresses == self.managers {
+        if addresses == self.sent_managers {
             return Ok(());
         }
-        self.managers.clone_from(&addresses);
+        self.sent_managers.clone_from(&addresses);
         self.send(ToWorker::Managers(pb::Managers { addresses })).await
     }
 
@@ -86,8 +86,8 @@ impl OutboundHandler<'_> {
         self.send(ToWorker::Logins(logins)).await
     }
 
-    /// Sends the log targets, if they changed. Nothing is sent from a stale state, because the worker discards its read
-    /// positions for targets that are missing.
+    /// Sends the log targets, if they changed. Nothing is sent from a stale state: it could lack a target, and the
+    /// worker would then discard its read positions for that target.
     async fn send_log_targets(
         &mut self,
         view: &StateView,
@@ -95,17 +95,18 @@ impl OutboundHandler<'_> {
     ) -> Result<(), ApiError> {
         let may_send = is_current && self.features.version >= ClusterVersion::V0_3;
         let targets = self.dispatch.log_targets.to_pb(view).filter(|_| may_send);
-        let Some(targets) = targets.filter(|targets| self.log_orders.as_ref() != Some(targets))
+        let Some(targets) =
+            targets.filter(|targets| self.sent_log_targets.as_ref() != Some(targets))
         else {
             return Ok(());
         };
-        self.log_orders = Some(targets.clone());
+        self.sent_log_targets = Some(targets.clone());
         self.send(ToWorker::LogOrders(Arc::unwrap_or_clone(targets))).await
     }
 
     /// Sends the worker's keeper (another worker that stores its last log lines), if it changed.
     async fn send_keeper(&mut self, state: &State) -> Result<(), ApiError> {
-        let node = state.node(self.worker.node).filter(|_| self.mailbox.supports.search);
+        let node = state.node(self.worker.node).filter(|_| self.mailbox.supports.log_search);
         let keeper = node.map(|node| self.dispatch.logs.keepers.keeper_for(node));
         match keeper.filter(|new| self.keeper.replace(new.clone()).as_ref() != Some(new)) {
             Some(keeper) => self.send(ToWorker::Keeper(keeper)).await,
@@ -124,7 +125,7 @@ impl OutboundHandler<'_> {
         if self.volume_work.as_ref() == Some(&work) {
             return Ok(());
         }
-        self.shared.set_lease(work.ship.iter().any(|part| part.leased));
+        self.shared.set_has_leased_part(work.ship.iter().any(|part| part.leased));
         self.volume_work = Some(work.clone());
         self.send(ToWorker::VolumeWork(work)).await
     }

@@ -1,7 +1,9 @@
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-use super::ProbeResult::{ConnectionRefused, ForeignServer, Local, Redirect, Unreachable, Workers};
+use super::ProbeResult::{
+    ConnectionRefused, ForeignServer, LocalAddress, OwnWorker, Redirect, Unreachable,
+};
 use super::*;
 
 fn check_result(all: &[(&str, ProbeResult)]) -> DnsCheckResult {
@@ -12,7 +14,7 @@ fn check_result(all: &[(&str, ProbeResult)]) -> DnsCheckResult {
 
 #[test]
 fn order_needs_a_worker_address_and_no_failing_address() {
-    let ours = ("192.0.2.1", Workers);
+    let ours = ("192.0.2.1", OwnWorker);
     assert_eq!(check_result(&[ours]).blocking_problem(), None);
     for other in
         [("192.0.2.2", ConnectionRefused), ("192.0.2.2", Unreachable), ("2001:db8::1", Unreachable)]
@@ -28,7 +30,10 @@ fn order_needs_a_worker_address_and_no_failing_address() {
     let foreign = check_result(&[ours, ("203.0.113.9", ForeignServer)]).blocking_problem().unwrap();
     assert_eq!(foreign, "203.0.113.9 is none of our workers: correct the A record");
     assert!(
-        check_result(&[("127.0.1.1", Local)]).blocking_problem().unwrap().contains("/etc/hosts")
+        check_result(&[("127.0.1.1", LocalAddress)])
+            .blocking_problem()
+            .unwrap()
+            .contains("/etc/hosts")
     );
 }
 
@@ -58,7 +63,7 @@ async fn probe_recognizes_workers_only_by_self_check_response() {
     let address = listener.local_addr().unwrap();
     let long = format!("200 OK\r\n\r\nanswer{}", " ".repeat(MAX_RESPONSE_BYTES));
     for (response, expected) in [
-        ("200 OK\r\n\r\nanswer\n", Workers),
+        ("200 OK\r\n\r\nanswer\n", OwnWorker),
         ("200 OK\r\n\r\ntoken", ForeignServer),
         ("404 Not Found\r\n\r\n", ForeignServer),
         ("301 Moved\r\nlocation: /elsewhere\r\n\r\n", Redirect),

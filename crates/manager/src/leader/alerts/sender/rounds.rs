@@ -13,11 +13,11 @@ pub struct DeliveryRounds {
     /// The target's mail addresses. The set is empty for a webhook.
     recipients: BTreeSet<String>,
     /// For each waiting message, the recipients that need no further attempt.
-    finished: BTreeMap<u64, BTreeSet<String>>,
+    finished_recipients: BTreeMap<u64, BTreeSet<String>>,
     /// Messages that wait for the next round.
-    postponed: BTreeSet<u64>,
+    postponed_messages: BTreeSet<u64>,
     /// Recipients that wait for the next round.
-    deferred: BTreeSet<String>,
+    deferred_recipients: BTreeSet<String>,
 }
 
 impl DeliveryRounds {
@@ -25,41 +25,43 @@ impl DeliveryRounds {
         Self { recipients: recipients.iter().cloned().collect(), ..Self::default() }
     }
 
-    pub fn begin_next(&mut self) {
-        self.postponed.clear();
-        self.deferred.clear();
+    pub fn begin_next_round(&mut self) {
+        self.postponed_messages.clear();
+        self.deferred_recipients.clear();
     }
 
     /// Returns the first of the waiting messages that this round can still send, and the recipients to skip.
     pub fn next_attempt(&mut self, waiting: &[u64]) -> Option<(u64, BTreeSet<String>)> {
-        self.finished.retain(|id, _| waiting.contains(id));
-        waiting.iter().filter(|id| !self.postponed.contains(id)).find_map(|id| {
-            let finished = self.finished.get(id).into_iter().flatten();
-            let skipped: BTreeSet<String> = finished.chain(&self.deferred).cloned().collect();
+        self.finished_recipients.retain(|id, _| waiting.contains(id));
+        waiting.iter().filter(|id| !self.postponed_messages.contains(id)).find_map(|id| {
+            let finished = self.finished_recipients.get(id).into_iter().flatten();
+            let skipped: BTreeSet<String> =
+                finished.chain(&self.deferred_recipients).cloned().collect();
             (self.recipients.is_empty() || skipped != self.recipients).then_some((*id, skipped))
         })
     }
 
     pub fn postpone(&mut self, id: u64) {
-        self.postponed.insert(id);
+        self.postponed_messages.insert(id);
     }
 
     /// Records an attempt without any refusal, and returns whether the message is now delivered.
     pub fn record_success(&mut self, id: u64) -> bool {
-        let accepted: Vec<String> = self.recipients.difference(&self.deferred).cloned().collect();
-        self.record(id, &accepted, &[])
+        let accepted: Vec<String> =
+            self.recipients.difference(&self.deferred_recipients).cloned().collect();
+        self.record_recipients(id, &accepted, &[])
     }
 
     /// Records which recipients were accepted and which were rejected permanently. Returns whether the message is now
     /// delivered.
-    pub fn record(&mut self, id: u64, accepted: &[String], rejected: &[String]) -> bool {
-        let finished = self.finished.entry(id).or_default();
+    pub fn record_recipients(&mut self, id: u64, accepted: &[String], rejected: &[String]) -> bool {
+        let finished = self.finished_recipients.entry(id).or_default();
         finished.extend(accepted.iter().cloned());
         // A server that accepts no recipient is probably misconfigured, so its rejections are retried.
         if !finished.is_empty() {
             finished.extend(rejected.iter().cloned());
         }
-        self.deferred.extend(self.recipients.difference(finished).cloned());
+        self.deferred_recipients.extend(self.recipients.difference(finished).cloned());
         *finished == self.recipients
     }
 }
@@ -79,26 +81,29 @@ mod tests {
     #[test]
     fn deferred_recipient_catches_up_without_delaying_others() {
         let mut rounds = DeliveryRounds::new(&list("abc"));
-        assert!(!rounds.record(1, &list("a"), &list("c")));
+        assert!(!rounds.record_recipients(1, &list("a"), &list("c")));
         assert_eq!(rounds.next_attempt(&[1, 2]), Some((2, names("b"))));
         assert!(!rounds.record_success(2));
         assert_eq!(rounds.next_attempt(&[1, 2]), None);
 
-        rounds.begin_next();
+        rounds.begin_next_round();
         assert_eq!(rounds.next_attempt(&[1, 2]), Some((1, names("ac"))));
         assert!(rounds.record_success(1));
         assert_eq!(rounds.next_attempt(&[2]), Some((2, names("ac"))));
-        assert!(rounds.record(2, &[], &list("b")), "a permanent rejection ends the retries");
+        assert!(
+            rounds.record_recipients(2, &[], &list("b")),
+            "a permanent rejection ends the retries"
+        );
         assert_eq!(rounds.next_attempt(&[3]), Some((3, names(""))));
-        assert!(rounds.finished.is_empty());
+        assert!(rounds.finished_recipients.is_empty());
     }
 
     #[test]
     fn message_rejected_for_all_recipients_is_retried() {
         let mut rounds = DeliveryRounds::new(&list("ab"));
-        assert!(!rounds.record(1, &[], &list("ab")));
+        assert!(!rounds.record_recipients(1, &[], &list("ab")));
         assert_eq!(rounds.next_attempt(&[1, 2]), None);
-        rounds.begin_next();
+        rounds.begin_next_round();
         assert_eq!(rounds.next_attempt(&[1, 2]), Some((1, names(""))));
     }
 
@@ -109,7 +114,7 @@ mod tests {
         assert_eq!(rounds.next_attempt(&[1, 2]), Some((2, names(""))));
         assert!(rounds.record_success(2));
         assert_eq!(rounds.next_attempt(&[1]), None);
-        rounds.begin_next();
+        rounds.begin_next_round();
         assert_eq!(rounds.next_attempt(&[1]), Some((1, names(""))));
     }
 }

@@ -97,7 +97,7 @@ impl SimulatedSwitch {
         self.nodes[&host_ip(number)].reachable().len()
     }
 
-    fn all_reach(&self, count: usize) -> bool {
+    fn all_have_reachable_count(&self, count: usize) -> bool {
         self.nodes.values().all(|node| node.reachable().len() == count)
     }
 
@@ -126,7 +126,7 @@ impl SimulatedSwitch {
 #[test]
 fn peers_become_reachable_after_three_full_sized_probes() {
     let mut switch = SimulatedSwitch::new(2);
-    let elapsed = switch.run_until(5 * SECOND, |switch| switch.all_reach(1));
+    let elapsed = switch.run_until(5 * SECOND, |switch| switch.all_have_reachable_count(1));
     assert!(elapsed < 2 * SECOND, "{elapsed:?}");
     let large = switch.sent.iter().filter(|(_, frame)| frame.length == 1500);
     // Two nodes each send three probes of two packets, and each packet is echoed.
@@ -143,14 +143,14 @@ fn peers_become_reachable_after_three_full_sized_probes() {
 /// Partitions the nodes with `filter` and then heals the partition. Returns the time that its detection took.
 fn partition_and_heal(switch: &mut SimulatedSwitch, filter: fn(&ProbeFrame) -> bool) -> Duration {
     let others = switch.nodes.len() - 1;
-    switch.run_until(20 * SECOND, |switch| switch.all_reach(others));
+    switch.run_until(20 * SECOND, |switch| switch.all_have_reachable_count(others));
     switch.run_for(5 * SECOND);
     switch.filter = filter;
-    let elapsed = switch.run_until(7 * SECOND, |switch| switch.all_reach(0));
+    let elapsed = switch.run_until(7 * SECOND, |switch| switch.all_have_reachable_count(0));
     switch.run_for(10 * SECOND);
-    assert!(switch.all_reach(0));
+    assert!(switch.all_have_reachable_count(0));
     switch.filter = |_| true;
-    switch.run_until(25 * SECOND, |switch| switch.all_reach(others));
+    switch.run_until(25 * SECOND, |switch| switch.all_have_reachable_count(others));
     elapsed
 }
 
@@ -181,7 +181,7 @@ fn peer_is_unreachable_if_large_packets_are_dropped() {
     let mut switch = SimulatedSwitch::new(2);
     switch.filter = |frame| frame.length < 1400;
     switch.run_for(120 * SECOND);
-    assert!(switch.all_reach(0));
+    assert!(switch.all_have_reachable_count(0));
     // Each side sends three probes of two packets after every back-off.
     let large = switch.sent.iter().filter(|(_, frame)| frame.length == 1500).count();
     assert!((60..=150).contains(&large), "{large}");
@@ -190,9 +190,9 @@ fn peer_is_unreachable_if_large_packets_are_dropped() {
 #[test]
 fn reduced_path_mtu_is_detected_within_thirty_seconds() {
     let mut switch = SimulatedSwitch::new(2);
-    switch.run_until(5 * SECOND, |switch| switch.all_reach(1));
+    switch.run_until(5 * SECOND, |switch| switch.all_have_reachable_count(1));
     switch.filter = |frame| frame.length < 1400;
-    switch.run_until(26 * SECOND, |switch| switch.all_reach(0));
+    switch.run_until(26 * SECOND, |switch| switch.all_have_reachable_count(0));
 }
 
 #[test]
@@ -263,9 +263,9 @@ fn unknown_and_spoofed_senders_get_no_reply() {
         other
     };
     for other in [
-        change(|frame| frame.from.address.set_ip(block(3).nth(2))),
-        change(|frame| frame.from.address.set_ip(block(1).nth(2))),
-        change(|frame| frame.to.address.set_ip(block(2).nth(2))),
+        change(|frame| frame.from.address.set_ip(block(3).address_at(2))),
+        change(|frame| frame.from.address.set_ip(block(1).address_at(2))),
+        change(|frame| frame.to.address.set_ip(block(2).address_at(2))),
         change(|frame| frame.to.mac = BROADCAST),
         change(|frame| frame.to.mac = [2; 6]),
         change(|frame| frame.kind = ProbeKind::Reply),
@@ -300,7 +300,7 @@ fn reply_with_wrong_id_is_ignored() {
 #[test]
 fn restarted_prober_keeps_responsive_peers() {
     let mut switch = SimulatedSwitch::new(3);
-    switch.run_until(5 * SECOND, |switch| switch.all_reach(2));
+    switch.run_until(5 * SECOND, |switch| switch.all_have_reachable_count(2));
     let reachable = switch.nodes[&host_ip(1)].reachable().clone();
     switch.nodes.remove(&host_ip(3));
     let restarted = PeerProber::new(segment(1, 3), &reachable, switch.now);
@@ -327,7 +327,7 @@ fn added_peer_is_probed_and_removed_peer_dropped() {
         let now = switch.now;
         switch.nodes.get_mut(&host_ip(own)).unwrap().set_segment(segment(own, 3), now);
     }
-    switch.run_until(5 * SECOND, |switch| switch.all_reach(2));
+    switch.run_until(5 * SECOND, |switch| switch.all_have_reachable_count(2));
     let now = switch.now;
     switch.nodes.get_mut(&host_ip(1)).unwrap().set_segment(segment(1, 2), now);
     assert_eq!(switch.reachable_count(1), 1);

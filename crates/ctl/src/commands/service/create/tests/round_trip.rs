@@ -128,7 +128,7 @@ fn networks() -> [Network; 1] {
 }
 
 fn load_compose(text: String) -> YamlNode {
-    let context = LoadContext { variables: &|_| None, read_file: &|_| Err(String::new()) };
+    let context = LoadContext { lookup_variable: &|_| None, read_file: &|_| Err(String::new()) };
     load(&[ComposeSource { name: "compose.yaml".into(), text }], &context).unwrap().root
 }
 
@@ -138,12 +138,12 @@ fn round_trip_compose(root: &YamlNode) -> pb::ServiceSpec {
     let context = StackContext {
         name: "shop",
         dir: dir.path(),
-        variables: &|_| None,
+        lookup_variable: &|_| None,
         profiles: &[],
-        builds: false,
-        volumes: &BTreeSet::new(),
-        services: &[],
-        prunes: false,
+        builds_images: false,
+        existing_volumes: &BTreeSet::new(),
+        deployed_services: &[],
+        prunes_services: false,
         allows_writable_secrets: true,
     };
     stack::read(&load_compose(emit(root)), &context).unwrap().services.remove(0).spec

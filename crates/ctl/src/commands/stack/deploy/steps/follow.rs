@@ -37,11 +37,11 @@ impl StackDeployment<'_> {
         let Some(change) = self.queued.get(&member.key) else { return Ok(()) };
         let (id, version) = (change.id.clone(), change.version);
         let (mut poll_client, stack) = (invocation.client()?, self.stack);
-        let is_met = tokio::select! {
-            is_met = self.wait_for_dependencies(member, invocation) => is_met?,
+        let is_ready = tokio::select! {
+            is_ready = self.wait_for_dependencies(member, invocation) => is_ready?,
             () = Box::pin(wait_for_withdrawal(&mut poll_client, &id, version)) => return Err(withdrawn_error(member, &stack.name)),
         };
-        if !is_met {
+        if !is_ready {
             if self.is_blocked_only_by_timeouts(member) {
                 self.leave_queued(member, invocation);
                 return Ok(());
@@ -105,7 +105,8 @@ impl StackDeployment<'_> {
                         queued.service == member.spec.name && queued.version == version
                     };
                     let Some(queued) = queue.into_iter().find(is_ours) else { return Ok(None) };
-                    // No dependency is left, so the leader is about to apply the change.
+                    // If no dependency is left, the leader is about to apply the change, so allow time for a failover
+                    // instead of the caller's timeout.
                     let timeout = if queued.waits_for.is_empty() {
                         MANAGER_RECONNECT_TIMEOUT
                     } else {

@@ -21,7 +21,7 @@ impl StackDeployment<'_> {
     /// Returns the services that are deployed after `member` and hold a conflicting route or port until then.
     pub(super) fn conflicting_services(&self, member: &StackService) -> Vec<pb::Service> {
         let prefix = format!("{}_", self.stack.name);
-        let position = |name: &str| self.positions.get(name.strip_prefix(&prefix)?);
+        let position = |name: &str| self.service_indexes.get(name.strip_prefix(&prefix)?);
         let is_later =
             |owner: &&pb::Service| position(name_of(owner)) > position(&member.spec.name);
         let existing = self.cluster.possible_conflicts(member).filter(is_later);
@@ -29,7 +29,7 @@ impl StackDeployment<'_> {
     }
 
     /// Writes a service without queueing it, after conflicting services have released their routes and ports.
-    pub(super) async fn write_now(
+    pub(super) async fn write_unqueued(
         &mut self,
         member: &StackService,
         invocation: &mut Invocation,
@@ -74,7 +74,7 @@ impl StackDeployment<'_> {
             id: id.to_owned(),
             version: cached.version,
             spec: Some(spec),
-            routing: routing::if_changed(cached.routing.as_ref(), routing),
+            routing: routing::routing_if_changed(cached.routing.as_ref(), routing),
             ..Default::default()
         };
         self.client.update_service(request).await?;

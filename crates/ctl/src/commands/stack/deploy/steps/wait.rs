@@ -82,7 +82,8 @@ impl StackDeployment<'_> {
         let status = format!("service {} waits until {} {until}", member.spec.name, goal.name);
         invocation.printer.message(&status);
         let only_started = dependency.condition == DependencyCondition::Started;
-        let check_time = self.check_times.get(&dependency.service).copied().unwrap_or_default();
+        let check_time =
+            self.health_check_timeouts.get(&dependency.service).copied().unwrap_or_default();
         let wait_args =
             self.args.wait.for_dependency(only_started).with_health_check_timeout(check_time);
         let on_signal = |signal| {
@@ -100,7 +101,7 @@ impl StackDeployment<'_> {
                 let Some(reason) = unhealthy_message(&mut self.client, &goal.id).await? else {
                     return Ok(None);
                 };
-                last_lines::show(&goal.id, &mut self.client, invocation).await;
+                last_lines::print_last_lines(&goal.id, &mut self.client, invocation).await;
                 let hint = format!("see `clusterctl service ps {0}`", goal.name);
                 Ok(Some(Error::refused(format!("service {} is {reason}", goal.name)).hint(hint)))
             }
@@ -113,7 +114,7 @@ impl StackDeployment<'_> {
 
     /// Returns a signal that arrived while the deploy was not listening, such as during a request to a manager.
     fn take_pending_signal(&mut self) -> Option<SignalKind> {
-        self.signal.take().or_else(|| self.signals.next().now_or_never())
+        self.pending_signal.take().or_else(|| self.signals.next().now_or_never())
     }
 
     /// Waits for the remaining services to converge. Jobs that no other service waited for are left running without a
@@ -152,7 +153,8 @@ impl StackDeployment<'_> {
                 }
                 continue;
             }
-            let check_time = self.check_times.get(&member.key).copied().unwrap_or_default();
+            let check_time =
+                self.health_check_timeouts.get(&member.key).copied().unwrap_or_default();
             let wait_args =
                 self.args.wait.settling_since(*started).with_health_check_timeout(check_time);
             let signal = tokio::select! {
@@ -178,10 +180,10 @@ impl StackDeployment<'_> {
                 );
             }
         }
-        self.finish_routes(invocation).await
+        self.verify_ports_and_routes(invocation).await
     }
 
-    async fn finish_routes(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
+    async fn verify_ports_and_routes(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
         let stack = self.stack;
         let is_routed = |member: &&StackService| {
             !member.routing.routes.is_empty() && !self.skipped.contains(&member.key)
@@ -194,8 +196,8 @@ impl StackDeployment<'_> {
             .collect();
         let (printer, wait_args) = (&mut invocation.printer, &self.args.wait);
         let verified = async {
-            // If a deploy failed because the port of a route was closed, repeating it changes nothing but must fail
-            // too.
+            // Also verify the ports of unchanged services. Otherwise a deploy that failed because a port was closed
+            // would succeed when it is repeated, although the port is still closed.
             let is_unchanged = |service: &&StackService| {
                 !self.goals.contains_key(&service.key) && !self.skipped.contains(&service.key)
             };
@@ -227,8 +229,8 @@ impl StackDeployment<'_> {
         }
     }
 
-    /// Returns the result of the deploy after all services were written. Ctrl-C means that the user has seen enough,
-    /// and is not an error. Other signals are errors, so that the exit code shows a script that the wait was cut short.
+    /// Returns the result of the deploy after all services were written. Ctrl-C only detaches from the wait, and is not
+    /// an error. Other signals are errors, so that a script can see from the exit code that the wait was interrupted.
     fn final_result(
         &mut self,
         signal: Option<SignalKind>,

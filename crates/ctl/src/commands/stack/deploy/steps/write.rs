@@ -14,7 +14,7 @@ use cluster_wire::Code;
 
 use super::StackDeployment;
 use crate::commands::service::converge::{self, ConvergenceGoal};
-use crate::commands::service::registry::{RegistryArgs, warn};
+use crate::commands::service::registry::{RegistryArgs, print_warnings};
 use crate::commands::service::{check, routing};
 use crate::commands::stack::cluster_objects::{ClusterObjects, name_of, stack_of};
 use crate::commands::stack::compare::desired_spec;
@@ -23,7 +23,7 @@ use crate::commands::stack::deploy::revisions::superseded_error;
 use crate::commands::stack::immutable::needs_recreate;
 use crate::commands::stack::queue::until_clause;
 use crate::commands::stack::service_status::{
-    has_failed, has_finished, is_paused, is_stable, max_health_check_time,
+    has_finished, is_failed_job, is_paused_by_failure, is_stable, max_health_check_time,
 };
 use crate::docker_config;
 use crate::invocation::Invocation;
@@ -81,11 +81,14 @@ impl StackDeployment<'_> {
     }
 
     /// Replaces a `NotFound` error with a "superseded" error if a secret or config has a newer version than this deploy
-    /// stored. A version that no service uses yet is deleted as soon as another one is stored.
+    /// stored. The managers delete an unused version as soon as a newer one is stored, so a concurrent deploy can make
+    /// this deploy's version disappear.
     async fn explain_not_found(&mut self, error: Error) -> Result<Error, Error> {
         let cluster = ClusterObjects::read(&mut self.client, false).await?;
         let is_newer = |file: &&StoredFile| {
-            let newest = cluster.file(file.kind, &file.name).and_then(|file| file.versions.last());
+            let newest = cluster
+                .secret_or_config(file.kind, &file.name)
+                .and_then(|file| file.versions.last());
             newest > self.file_versions.get(&(file_kind_number(file.kind), file.name.clone()))
         };
         Ok(match self.stack.files.iter().find(is_newer) {
@@ -106,23 +109,25 @@ impl StackDeployment<'_> {
     ) -> Result<(), Error> {
         let mut spec = self.desired_spec(member, existing.as_ref());
         // Rerun a failed job, because its dependents must not start until it has succeeded.
-        if member.is_job() && existing.as_ref().is_some_and(has_failed) {
+        if member.is_job() && existing.as_ref().is_some_and(is_failed_job) {
             spec.task.get_or_insert_default().force_update += 1;
         }
         let before = existing.as_ref().and_then(|service| service.spec.as_ref());
         let is_same = before.is_some_and(|before| check::is_equivalent(before, &spec));
-        let resolve = match (&member.build, member.resolve, self.args.resolve_image) {
+        let resolve = match (&member.build, member.resolve_policy, self.args.resolve_image) {
             // A locally built image is in no registry, or its name refers to a different image there.
             (Some(_), ..) => ResolvePolicy::Never,
             (None, Some(from_file), ResolvePolicy::Always) => from_file,
             (None, _, from_flag) => from_flag,
         };
-        // Only a job is rerun because its tag resolves to a new image. A service that has finished is not.
+        // If the image's tag now resolves to a new image, a job runs again, but an ordinary service whose tasks have
+        // completed does not.
         let is_done = existing.as_ref().is_some_and(has_finished);
         let keeps_spec = is_same && (resolve != ResolvePolicy::Always || is_done);
         let old_routing = existing.as_ref().and_then(|service| service.routing.as_ref());
-        let routing = routing::if_changed(old_routing, &member.routing);
-        // An unchanged service with dependencies is still queued, so that its dependents also wait for them.
+        let routing = routing::routing_if_changed(old_routing, &member.routing);
+        // An unchanged service with unfinished dependencies is still queued, so that its dependents transitively wait
+        // for these dependencies.
         let is_noop = keeps_spec && routing.is_none() && after.is_empty();
         if let Some(service) = existing.as_ref().filter(|_| is_noop) {
             return self
@@ -143,8 +148,8 @@ impl StackDeployment<'_> {
         };
         let (keep_tag, after) = (registry.no_resolve_image, after.to_vec());
         let (is_queued, until) = (!after.is_empty(), until_clause(&after));
-        // Recreate a finished service: an update would treat the new task's exit as a failure, and no running task is
-        // interrupted.
+        // Recreate a finished service instead of updating it, because a rolling update would count the new task's exit
+        // as a failure. Recreating is safe, because no task is running.
         let is_replaced =
             |service: &pb::Service| !keeps_spec && (is_done || needs_recreate(service, &spec));
         let mut change = match existing {
@@ -176,11 +181,11 @@ impl StackDeployment<'_> {
                     spec: new_spec,
                     keep_tag,
                     after,
-                    routing: routing::if_changed(None, &member.routing),
+                    routing: routing::routing_if_changed(None, &member.routing),
                     ..Default::default()
                 };
                 let created = match &old {
-                    Some(old) => self.replace(old, request).await,
+                    Some(old) => self.recreate_service(old, request).await,
                     None => self.client.create_service(request).await,
                 };
                 let control::CreateServiceResponse { id, version, warnings, .. } =
@@ -200,10 +205,12 @@ impl StackDeployment<'_> {
         }
         invocation.printer.message(&format!("service {} is queued{until}", member.spec.name));
         if self.args.wait.is_detached() {
-            warn(invocation, &std::mem::take(&mut change.warnings));
+            print_warnings(invocation, &std::mem::take(&mut change.warnings));
         }
-        self.unfinished
-            .insert(member.key.clone(), UnfinishedService { version: change.version, is_queued });
+        self.unfinished.insert(
+            member.key.clone(),
+            UnfinishedService { write_version: change.version, is_queued },
+        );
         self.queued.insert(member.key.clone(), change);
         Ok(())
     }
@@ -221,7 +228,8 @@ impl StackDeployment<'_> {
             self.revisions.record(name, &id, 1);
             invocation.printer.message(&format!("service {name} is created"));
             let goal = ConvergenceGoal::for_create(id, &spec, version);
-            let goal = if let Some(old) = &replaced { goal.replacing(old) } else { goal };
+            let goal =
+                if let Some(old) = &replaced { goal.with_replaced_service(old) } else { goal };
             self.add_goal(member, goal.with_warnings(warnings), version);
             return Ok(());
         };
@@ -239,8 +247,8 @@ impl StackDeployment<'_> {
             return self.report_unchanged(member, &current, version, warnings, invocation).await;
         }
         invocation.printer.message(&format!("service {name} is updated"));
-        let goal = if current.revision == before.revision && is_paused(&before) {
-            self.resume(&before, version).await?
+        let goal = if current.revision == before.revision && is_paused_by_failure(&before) {
+            self.resume_update(&before, version).await?
         } else {
             ConvergenceGoal::for_update(&before, version).failing_if_paused()
         };
@@ -250,7 +258,7 @@ impl StackDeployment<'_> {
 
     /// Replaces a service atomically, and retries during an election. If an attempt succeeded without a response, the
     /// old service is gone or the name is taken, and the caller compares the new service like any existing one.
-    async fn replace(
+    async fn recreate_service(
         &mut self,
         old: &pb::Service,
         mut request: control::CreateServiceRequest,
@@ -274,8 +282,11 @@ impl StackDeployment<'_> {
 
     /// Records a goal to wait for later. `version` is the version of this deploy's write, or 0 if there was none.
     fn add_goal(&mut self, member: &StackService, goal: ConvergenceGoal, version: u64) {
-        self.unfinished.insert(member.key.clone(), UnfinishedService { version, is_queued: false });
-        self.check_times.insert(member.key.clone(), max_health_check_time(&member.spec));
+        self.unfinished.insert(
+            member.key.clone(),
+            UnfinishedService { write_version: version, is_queued: false },
+        );
+        self.health_check_timeouts.insert(member.key.clone(), max_health_check_time(&member.spec));
         let goal = if member.may_exit() { goal.allowing_completion() } else { goal };
         self.goals.insert(member.key.clone(), (goal, Instant::now()));
     }
@@ -293,12 +304,12 @@ impl StackDeployment<'_> {
         let name = &member.spec.name;
         self.revisions.record(name, &service.id, service.revision);
         if is_stable(&mut self.client, service).await? {
-            warn(invocation, &warnings);
+            print_warnings(invocation, &warnings);
             invocation.printer.message(&format!("service {name} is as it should be"));
             return Ok(());
         }
-        let (status, goal) = if is_paused(service) {
-            let goal = self.resume(service, version).await?;
+        let (status, goal) = if is_paused_by_failure(service) {
+            let goal = self.resume_update(service, version).await?;
             ("its update is paused: it is tried again", goal)
         } else {
             let goal = ConvergenceGoal::for_update(service, version)
@@ -313,7 +324,7 @@ impl StackDeployment<'_> {
     }
 
     /// Resumes a paused update.
-    async fn resume(
+    async fn resume_update(
         &mut self,
         service: &pb::Service,
         version: u64,
