@@ -65,7 +65,10 @@ fn upgrades_from_0_3_0_under_load() {
 fn upgrade_managers_one_by_one(cluster: &Cluster, managers: &[String]) {
     for manager in managers {
         let output = change_lease(cluster, manager);
-        assert!(output.code == 1 && output.stderr.contains("error[E0312]"), "{output:?}");
+        // An old manager refuses the request itself (E0312), unless the client turns to an upgraded one (E0310).
+        let is_refused =
+            ["error[E0312]", "error[E0310]"].iter().any(|code| output.stderr.contains(code));
+        assert!(output.code == 1 && is_refused, "{output:?}");
         restart_daemon(cluster, manager, "cluster-manager");
         wait_for_healthy_nodes(cluster, NODES);
         if managers.last() != Some(manager) {

@@ -50,7 +50,7 @@ pub struct ResticSnapshot {
 }
 
 impl NewSnapshotMetadata<'_> {
-    pub(crate) fn to_restic_args(&self, bytes: Option<u64>) -> Vec<String> {
+    pub(crate) fn to_restic_args(self, bytes: Option<u64>) -> Vec<String> {
         let kind = if self.is_set_aside { SET_ASIDE_TAG } else { ROUTINE_TAG };
         let mut tags = vec![kind.to_owned(), format!("{METHOD_TAG_PREFIX}{}", self.method)];
         tags.extend(bytes.map(size_tag));

@@ -98,7 +98,8 @@ fn oom_score(text: &str) -> Result<i32, String> {
 
 /// Normalizes an item of `security_opt` to `KEY=VALUE`. Docker also accepts `KEY:VALUE`.
 fn security_option(text: &str) -> Result<String, String> {
-    Ok(text.replacen(':', "=", 1).replace("no-new-privileges=true", "no-new-privileges"))
+    let option = if text.contains('=') { text.to_owned() } else { text.replacen(':', "=", 1) };
+    Ok(option.replace("no-new-privileges=true", "no-new-privileges"))
 }
 
 fn sysctls(field: &YamlField<'_>) -> Result<BTreeMap<String, String>, ComposeError> {

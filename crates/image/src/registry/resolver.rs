@@ -15,6 +15,14 @@ use tokio::time::{sleep, timeout};
 
 use super::options::split_host;
 
+/// A failed DNS lookup.
+#[derive(Debug, thiserror::Error)]
+#[error("the name `{host}` cannot be resolved: {error}")]
+pub(super) struct ResolveError {
+    host: String,
+    error: io::Error,
+}
+
 /// Delay between the starts of two connection attempts.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Time limit for the race. After it, the client tries the addresses in DNS order.
@@ -40,9 +48,9 @@ impl Resolve for HappyEyeballsResolver {
             proxy_port(&host, proxies).unwrap_or(443)
         };
         Box::pin(async move {
-            let addresses = tokio::net::lookup_host((host.as_str(), port)).await.map_err(|e| {
-                io::Error::other(format!("the name `{host}` cannot be resolved: {e}"))
-            })?;
+            let addresses = tokio::net::lookup_host((host.as_str(), port))
+                .await
+                .map_err(|error| ResolveError { host: host.clone(), error })?;
             let mut addresses: Vec<SocketAddr> = addresses.collect();
             if addresses.len() > 1
                 && let Some(first) = first_reachable(&addresses).await

@@ -139,7 +139,7 @@ impl RemoteHost {
             format!(
                 "`{host}` does not speak TLS; if that is meant, start workers with --insecure-registry"
             )
-        } else if cause.starts_with("the name") {
+        } else if root_cause(error).is::<super::resolver::ResolveError>() {
             cause
         } else if error.is_connect() {
             format!("connecting to `{host}`: {cause}")

@@ -38,8 +38,7 @@ impl Lab {
 
     fn disk_size(&self, node: &str) -> Result<u64> {
         let state = self.load()?;
-        state.node(node)?;
-        state.disk.ok_or_else(|| LabError::Unchangeable {
+        state.disk_size(state.node(node)?.role).ok_or_else(|| LabError::Unchangeable {
             property: "disk",
             node: node.to_owned(),
             reason: "has no bound: give `clusterctl lab up` one with --disk",

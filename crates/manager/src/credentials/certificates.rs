@@ -290,6 +290,10 @@ async fn reconcile_lock(
     } else {
         // After a crash between these two steps, the next run performs only the second.
         if !lock_matches {
+            // Finish an interrupted change first, because the key store retains only one previous sealing key.
+            if !keys.is_lock_change_complete() {
+                keys.store_identity(&context.identity.identity())?;
+            }
             keys.set_lock(desired, data_keys, index)?;
         }
         keys.store_identity(&context.identity.identity())?;

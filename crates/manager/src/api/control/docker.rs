@@ -21,7 +21,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use self::backend::Calls;
+use self::backend::LocalControl;
 use self::grants::TaskGrants;
 use crate::context::ManagerContext;
 
@@ -54,7 +54,10 @@ impl DockerSockets {
         Self {
             context: context.clone(),
             user_runtime,
-            engine: DockerEngine::new(Arc::new(Calls { context: context.clone(), grants: None })),
+            engine: DockerEngine::new(Arc::new(LocalControl {
+                context: context.clone(),
+                grants: None,
+            })),
             sockets: Mutex::default(),
             permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
         }
@@ -77,7 +80,8 @@ impl DockerSockets {
             grants.service_name().map_err(|reason| ApiError::new(Code::NotNow, reason))?;
         let connection = Arc::new(TaskConnection::new(self.get_or_create_socket(&grants)?));
         let context = self.context.with_user(&format!("the service {service}"));
-        let caller = CallerContext { control: Arc::new(Calls { context, grants: Some(grants) }) };
+        let caller =
+            CallerContext { control: Arc::new(LocalControl { context, grants: Some(grants) }) };
         let (engine, (sender, responses)) = (self.engine.clone(), mpsc::channel(1));
         let _runtime_guard = self.user_runtime.as_ref().map(Handle::enter);
         self.context.dispatch.request_scope.spawn("docker socket", OnError::Log, async move {

@@ -30,15 +30,15 @@ use crate::context::ManagerContext;
 use crate::dispatch::exec::EXEC_QUEUE_CAPACITY;
 
 /// In-process implementation of the control RPCs that the Docker API server uses.
-pub struct Calls {
+pub struct LocalControl {
     pub context: ManagerContext,
     /// The calling task's permissions, or `None` for the Docker API server itself, which only reads.
     pub grants: Option<Arc<TaskGrants>>,
 }
 
-impl Calls {
+impl LocalControl {
     /// Starts an exec on behalf of the calling task, and aborts the exec if the task loses the required access level.
-    async fn run_program(
+    async fn start_exec(
         &self,
         start: pb::ExecStart,
     ) -> Result<(mpsc::Sender<pb::ExecRequest>, RpcStream<pb::ExecResponse>), ApiError> {
@@ -55,50 +55,50 @@ impl Calls {
         });
         let requests = stream::select(ReceiverStream::new(requests).map(Ok), revoked).boxed();
         let responses = exec::start(&self.context, caller, start, requests).await?;
-        Ok((input, streamed(responses)))
+        Ok((input, to_rpc_stream(responses)))
     }
 }
 
 /// Converts a gRPC status to an `ApiError`. A status without an error code means that the connection broke.
-fn failure(error: impl Into<Status>) -> ApiError {
+fn to_api_error(error: impl Into<Status>) -> ApiError {
     let status = error.into();
     ApiError::new(code_of(&status).unwrap_or(Code::Stopping), status.message())
 }
 
-fn streamed<T: 'static>(
+fn to_rpc_stream<T: 'static>(
     responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> RpcStream<T> {
-    responses.map_err(failure).boxed()
+    responses.map_err(to_api_error).boxed()
 }
 
 macro_rules! implement {
     ($($call:ident($request:ident) -> $response:ident;)*) => {
         #[async_trait::async_trait]
-        impl Control for Calls {
+        impl Control for LocalControl {
             $(async fn $call(&self, request: pb::$request) -> Result<pb::$response, ApiError> {
                 let handler = std::pin::pin!($call(&self.context, request));
-                self.context.computations.handle(stringify!($call), handler).await.map_err(failure)
+                self.context.computations.handle(stringify!($call), handler).await.map_err(to_api_error)
             })*
 
             async fn watch(
                 &self,
                 request: pb::WatchRequest,
             ) -> Result<RpcStream<pb::WatchResponse>, ApiError> {
-                watch::run(&self.context, request).await.map(streamed)
+                watch::run(&self.context, request).await.map(to_rpc_stream)
             }
 
             async fn logs(
                 &self,
                 request: pb::LogsRequest,
             ) -> Result<RpcStream<pb::LogsResponse>, ApiError> {
-                logs::run(&self.context, request).await.map(streamed)
+                logs::run(&self.context, request).await.map(to_rpc_stream)
             }
 
             async fn exec(
                 &self,
                 start: pb::ExecStart,
             ) -> Result<(mpsc::Sender<pb::ExecRequest>, RpcStream<pb::ExecResponse>), ApiError> {
-                self.run_program(start).await
+                self.start_exec(start).await
             }
         }
     };
